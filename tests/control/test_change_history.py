@@ -21,6 +21,7 @@ from lb.control.history.change_history import (
     InstanceStateSample,
     describe_state_changes,
 )
+from lb.control.history.lockouts import RECORDS_BURST_MAX, LockoutReporter
 from lb.model import State
 from lb.registry.client_blocks import BlockClient
 from lb.registry.commands import (
@@ -136,6 +137,72 @@ def test_undo_restores_the_previous_value(group: RegistryWithHistory) -> None:
     group.do(PatchBackend(upstream="app", key=KEY, by=OPS, at=AT, fields=BackendFields(weight=7)))
 
     assert group.changes()[-1]["undo"] == ["PATCH", PATH, {"weight": 3}]
+
+
+def patch(duration_s: float | None = None, **fields: Any) -> PatchBackend:
+    values = BackendFields(**fields)
+    return PatchBackend(
+        upstream="app", key=KEY, by=OPS, at=AT, force=True, fields=values, duration_s=duration_s
+    )
+
+
+DRAIN = {"state": State.DRAINING}
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "undo"),
+    [
+        (patch(600, **DRAIN), patch(state=State.ACTIVE), [f"{PATH}?for=500s", {"state": "draining"}]),
+        (patch(600, **DRAIN), patch(7200, **DRAIN), [f"{PATH}?for=500s", {"state": "draining"}]),
+        (patch(600, **DRAIN), patch(weight=9), [PATH, {"weight": 3}]),
+        (patch(weight=4), patch(600, **DRAIN), [PATH, {"state": "active"}]),
+        (patch(labels={"a": "1"}), patch(labels={"b": "2"}), [PATH, {"labels": {"a": "1", "b": None}}]),
+        (patch(60, **DRAIN), patch(state=State.ACTIVE), None),  # The drain would be over by now.
+        (patch(600, weight=7), patch(weight=9), None),  # The weight would end as 9 instead of 3.
+        (patch(600, **DRAIN), RemoveBackend(upstream="app", key=KEY, by=OPS, at=AT, force=True), None),
+    ],
+)
+def test_undo_keeps_a_temporary_change_temporary(
+    group: RegistryWithHistory, first: Command, second: Command, undo: list[Any] | None
+) -> None:
+    for each in (add(), first, second):
+        group.do(each)
+    group.now += 100
+
+    assert group.changes()[-1]["undo"] == (undo and ["PATCH", *undo])
+
+
+def test_undo_outlasts_a_change_of_another_field(group: RegistryWithHistory) -> None:
+    for each in (add(), patch(weight=7), patch(**DRAIN)):
+        group.do(each)
+
+    added, weighted, _ = group.changes()
+
+    assert added["undo"] is None
+    assert weighted["undo"] == ["PATCH", PATH, {"weight": 3}]
+    assert weighted["undo_revision"] == group.registry.revision
+    group.do(patch(weight=8))
+    assert group.changes()[1]["undo"] is None
+
+
+def test_undo_of_a_block_does_not_end_a_later_one(group: RegistryWithHistory) -> None:
+    for seconds in (60.0, 3600.0):
+        group.do(BlockClient(client="192.0.2.1", duration_s=seconds, by=OPS, at=AT))
+
+    assert [each["undo"] for each in group.changes()] == [None, None]
+
+
+def test_flood_of_lockouts_is_summarised_and_limited() -> None:
+    texts: list[str] = []
+    reporter = LockoutReporter(texts.append)
+
+    for second in range(500):
+        reporter.update({f"10.{second}.0.{each}": "site.a" for each in range(100)}, second)
+    assert len(texts) <= RECORDS_BURST_MAX + 2
+    assert texts[0].endswith("client 10.0.0.4 is locked out by site.a; and 95 more")
+
+    reporter.update({}, 86_400.0)
+    assert texts[-1].endswith("is no longer locked out; and 95 more")
 
 
 def test_reload_is_recorded_and_only_the_last_can_be_undone(group: RegistryWithHistory) -> None:

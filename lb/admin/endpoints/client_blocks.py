@@ -113,7 +113,7 @@ class ClientHandlers(WriteHandlers):
             row["locked_out"] = {"remaining_s": lockout.remaining_s, "config_path": lockout.config_path}
         now = wall_time()
         blocks: dict[str, api.ClientBlock] = {
-            client: {"until": block.until, "changed": to_full_dict(block.changed)}
+            client: {"network": client, "until": block.until, "changed": to_full_dict(block.changed)}
             for client, block in self._instance.store.registry.blocks.items()
             if block.until > now
         }
@@ -166,24 +166,26 @@ class ClientHandlers(WriteHandlers):
             return await self._propose_block(request, 0.0)
         call = ForgiveClient(client)
         replies = await instance.cluster.member.ask_all(call, self.local_forgive(call))
-        if not any(each.had_charges for each in replies.received.values()):
-            try:
-                return await self._propose_block(request, 0.0)
-            except ApiProblem as problem:
-                if problem.code == "not-found":
-                    self._remember(attempt, _copy_of(problem))
-                raise
-        author = (by.token or by.source) + (f": {by.note}" if by.note else "")
-        log.info("audit: the wrong passwords of %s are forgiven; by %s", client, author)
-        undone = [name for name, each in replies.received.items() if not each.is_done]
-        missing = ", ".join(sorted([*replies.errors, *undone]))
-        warning = missing and f"{client} may still be locked out on {missing}; repeat this when they respond"
         registry, now = instance.store.registry, wall_time()
         blocks = [
             each
             for each in _enclosing_networks(client, range(128, 0, -1))
             if each in registry.blocks and registry.blocks[each].until > now
         ]
+        if not any(each.had_charges for each in replies.received.values()):
+            try:
+                return await self._propose_block(request, 0.0)
+            except ApiProblem as problem:
+                if problem.code != "not-found":
+                    raise
+                refusal = _naming_network(problem, client, blocks[0]) if blocks else problem
+                self._remember(attempt, _copy_of(refusal))
+                raise refusal from None
+        author = (by.token or by.source) + (f": {by.note}" if by.note else "")
+        log.info("audit: the wrong passwords of %s are forgiven; by %s", client, author)
+        undone = [name for name, each in replies.received.items() if not each.is_done]
+        missing = ", ".join(sorted([*replies.errors, *undone]))
+        warning = missing and f"{client} may still be locked out on {missing}; repeat this when they respond"
         if client in blocks:
             return await self._propose_block(request, 0.0, warning)
         warnings = [warning] if warning else []
@@ -209,6 +211,13 @@ class ClientHandlers(WriteHandlers):
         common = self._writes.common_command_fields(request)
         command = BlockClient(client=client, duration_s=duration, **common)
         return await self._writes.write(request, command, warning)
+
+
+def _naming_network(problem: ApiProblem, client: str, network: str) -> ApiProblem:
+    """Return the refusal to unblock a client, with the block that applies to it."""
+    detail = f"{client} has no block of its own, but is blocked as part of {network}"
+    hint = f"to end that, run `lb client unblock {network}`"
+    return ApiProblem(problem.code, detail, hint, **problem.extensions)
 
 
 def _copy_of(problem: ApiProblem) -> ApiProblem:

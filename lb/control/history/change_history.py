@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
-from urllib.parse import quote
 
 import orjson
 
@@ -23,17 +22,14 @@ from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
 from lb.cluster.log.state_machine import AppliedEntry
 from lb.control.history.audit import BATCH_THRESHOLD, created_upstream_from_file
+from lb.control.history.undo_requests import LaterChanges, Undo, build_undo_request, changed_api_paths
 from lb.errors import error_reason
-from lb.registry.client_blocks import BlockClient
-from lb.registry.commands import Command, RenewLease, Reply
-from lb.registry.deploys import DeployCommand
+from lb.registry.commands import Command, RenewLease
 from lb.registry.describe import summarize_changes
 from lb.registry.host_commands import RecordHostOrders
 from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
-from lb.registry.maintenance import SetMaintenance
 from lb.registry.purges import PurgeCache
 from lb.registry.serialize import to_full_dict
-from lb.registry.splits import SetSplits
 from lb.registry.state import Registry
 from lb.registry.values import Actor, Rollout
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
@@ -49,10 +45,7 @@ HISTORY_BYTES_MAX: Final = 4 << 20
 POLL_S: Final = 1.0
 # These commands occur by the thousand and are irrelevant to incidents, so they are not recorded.
 UNRECORDED: Final = (AcquireLock, ReleaseLock, EndLocks, RenewLease, RecordHostOrders)
-BACKEND_FIELDS: Final = frozenset({"weight", "state", "backup", "address", "labels"})
 RELOAD_UNDO_PATH: Final = "/v1/config/reload?undo=true"
-
-Undo = tuple[str, str, JsonDict | None]  # A request to the admin API: method, path, body.
 
 
 class InstanceStateSample(NamedTuple):
@@ -139,8 +132,10 @@ class ChangeHistory:
             "text": text,
             "by": None if by is None else to_full_dict(by),
             "revision": revision,
-            "undo": undo,
+            "undo": None if undo is None else (undo.method, undo.path, undo.body),
         }
+        if undo is not None and undo.until is not None:
+            record["undo_until"] = undo.until
         if summary:
             record["summary"] = summary
         if touched:
@@ -153,7 +148,7 @@ class ChangeHistory:
         """Record a reload, if it changed anything."""
         if changed:
             prefix = "restored the previous config" if undo else "reloaded"
-            back = None if undo else ("POST", RELOAD_UNDO_PATH, None)
+            back = None if undo else Undo("POST", RELOAD_UNDO_PATH)
             self.record(
                 "reload", f"{prefix}: {summarize_changes(changed)}", by, undo=back, touched=[RELOAD_UNDO_PATH]
             )
@@ -173,21 +168,20 @@ class ChangeHistory:
         """
         of_kind = orjson.dumps({"kind": kind})[1:-1] if kind else b""
         found: list[api.Change] = []
-        changed_since: set[str] = set()
+        later = LaterChanges()
         for at, line in reversed(self._lines):
             if len(found) >= rows:
                 break
             if at < since or of_kind not in line:
                 continue  # Keep scanning: entries applied during catch-up are out of time order.
             record = orjson.loads(line)
-            touched = record.pop("touched", [])
-            if record["undo"] is not None:
-                _, path, body = record["undo"]
-                paths = list(map(_traffic_split_api_path, body["splits"])) if path == "/v1/splits" else [path]
-                touched += paths
-                if not changed_since.isdisjoint((*paths, path.partition("/backends/")[0])):
-                    record["undo"] = None
-            changed_since.update(touched)
+            touched, until = record.pop("touched", []), record.pop("undo_until", None)
+            undo = None if record["undo"] is None else Undo._make((*record["undo"], until))
+            if undo is not None:
+                record["undo"] = None if later.would_be_lost_by(undo) else undo.request_at(self._wall_clock())
+                if record["undo"] and (revision := undo.target_revision(self._registry)) is not None:
+                    record["undo_revision"] = revision
+            later.add(undo, touched)
             found.append(record)
         return found[::-1]
 
@@ -270,63 +264,3 @@ def _expiry_by_names(certificates: Sequence[api.Certificate]) -> dict[str, float
 def is_too_frequent_to_record(command: Command | None) -> bool:
     """Return whether a command is too frequent to record, such as a tag purge for each sale."""
     return isinstance(command, UNRECORDED) or (isinstance(command, PurgeCache) and bool(command.tags))
-
-
-def _traffic_split_api_path(route: str) -> str:
-    return f"/v1/splits/{quote(route, safe='')}"
-
-
-def _split_percentages(registry: Registry, route: str) -> JsonDict | None:
-    """Return a route's runtime split in the admin API's form, or None if it has none."""
-    split = registry.splits.get(route)
-    return None if split is None else {name: f"{100 * share:g}%" for name, share in split.shares}
-
-
-def build_undo_request(applied: AppliedEntry, before: Registry) -> Undo | None:
-    """Return the admin API request that reverts an entry, or None if there is none."""
-    command = applied.command
-    if isinstance(command, DeployCommand):
-        return None  # Undoing only its change to a backend would leave the deploy as it is.
-    if isinstance(command, SetSplits):
-        splits = {route: _split_percentages(before, route) for route, _ in command.splits}
-        return "PATCH", "/v1/splits", {"splits": splits}
-    if isinstance(command, SetMaintenance):
-        path = f"/v1/sites/{quote(command.site, safe='')}/maintenance"
-        row = before.maintenance.get(command.site)
-        return ("DELETE", path, None) if row is None else ("PUT", path, {"exempt": list(row.allow)})
-    if isinstance(command, BlockClient) and command.duration_s:
-        if (earlier := before.blocks.get(command.client)) and earlier.until > command.at:
-            return None  # Unblocking would also end the block that this one has extended.
-        return "DELETE", f"/v1/clients/{quote(command.client, safe='')}/block", None
-    return None if command is None else _backend_undo_request(command, applied.reply, before)
-
-
-def changed_api_paths(applied: AppliedEntry) -> list[str]:
-    """Return the API paths that an entry changed: one backend, or the upstreams of several."""
-    command, changes = applied.command, applied.reply.changes if applied.reply else ()
-    name = command.upstream if command is not None else ""
-    if len(changes) == 1:
-        return [_upstream_or_backend_path(changes[0].upstream or name, changes[0].key)]
-    return sorted({_upstream_or_backend_path(each.upstream or name) for each in changes})
-
-
-def _upstream_or_backend_path(upstream: str, key: str = "") -> str:
-    path = f"/v1/upstreams/{quote(upstream, safe='')}"
-    return f"{path}/backends/{quote(key, safe=':')}" if key else path
-
-
-def _backend_undo_request(command: Command, reply: Reply | None, before: Registry) -> Undo | None:
-    if reply is None or len(reply.changes) != 1 or not command.by.is_api_caller:
-        return None
-    [change] = reply.changes
-    name = change.upstream or command.upstream
-    path = _upstream_or_backend_path(name, change.key)
-    upstream = before.upstreams.get(name)
-    entry = upstream.backends.get(change.key) if upstream else None
-    if entry is None:
-        return ("DELETE", path, None) if change.action == "added" else None
-    values = {key: value for key, value in to_full_dict(entry).items() if key in BACKEND_FIELDS}
-    if change.action == "removed":
-        return "PUT", path, values
-    fields = {key: value for key, value in values.items() if key in change.fields}
-    return ("PATCH", path, fields) if fields else None

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from functools import partial
 
+from lb.config.sections.plugin_sections import iter_plugin_entries
+from lb.control.history.lockouts import LockoutReporter
 from lb.control.traffic.deploys import DeployRunner, limit_old_transfers
 from lb.control.wiring.admin_interface import AdminInterface
 from lb.control.wiring.components import Components
@@ -49,6 +52,7 @@ class PeriodicTasks:
             self._begin_once_used(limit_sharing.run, lambda: limit_sharing.is_enabled)
         self._begin_once_used(components.tls.certificates.run, self._uses_tls)
         self._begin_once_used(components.tls.tickets.run, self._uses_tls)
+        self._begin_once_used(lambda: self._report_lockouts(instance), self._uses_limits)
         self._begin_once_used(components.lists.run, lambda: bool(components.lists.statuses))
         self._begin_once_used(self._begin_acme, lambda: components.acme.built is not None)
         self._begin_once_used(components.isolation.run, components.isolation.is_enabled)
@@ -56,6 +60,14 @@ class PeriodicTasks:
         self._begin_once_used(components.kept_cache.restore, components.kept_cache.is_enabled)
         cache = storage.address_cache
         self._begin_once_used(lambda: cache.persist_loop(resolver), lambda: cache.is_stale(resolver))
+
+    def _uses_limits(self) -> bool:
+        config = self._components.config
+        entries = iter_plugin_entries(config.plugins, config.listener, config.route)
+        return any(entry.traits.is_limit for _, entry in entries)
+
+    async def _report_lockouts(self, instance: AdminInterface) -> None:
+        await LockoutReporter(partial(self._components.storage.changes.record, "lockout")).run(instance)
 
     async def _pass_blocks_to_old_workers(self) -> None:
         """Send new blocks to the workers from before an upgrade, where a transfer can last for hours."""
