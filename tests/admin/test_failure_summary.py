@@ -8,13 +8,13 @@ import pytest
 
 from cli.harness import run
 from harness.admin_api import AdminHarness
-from lb.admin.stats.failure_summary import LABELS, format_failures
+from lb.admin.stats.failure_summary import LABELS, Attempts, format_failures
 from lb.admin.stats.recent_stats import RecentStats
 
 pytestmark = pytest.mark.core
 
 TIMEOUT = "GET", "504", "backend_timeout"
-TRIES = {("shop", "a"): 40, ("shop", "b"): 38, ("blog", "c"): 9}
+TRIES = {("shop", "a"): Attempts(40), ("shop", "b"): Attempts(38), ("blog", "c"): Attempts(9)}
 
 
 @pytest.mark.parametrize(
@@ -54,6 +54,32 @@ def test_failures_are_reported_with_their_location(
     failures: Mapping[tuple[str, ...], float], words: str
 ) -> None:
     assert format_failures(failures, 116, TRIES) == words
+
+
+def test_count_of_a_backend_includes_the_failures_that_a_retry_has_hidden() -> None:
+    line = format_failures({("shop", "a", "GET", "500", "ok"): 3}, 116, {("shop", "a"): Attempts(24, 24)})
+
+    assert line.endswith("3 returned 500, all at a (24 of its 24 failed, before any retry)")
+
+
+@pytest.mark.parametrize(("failures", "successes", "needed"), [(8, 0, 5), (10, 40, 25)])
+def test_failures_are_past_after_enough_successes_until_the_next_one(
+    admin_api: AdminHarness, failures: int, successes: int, needed: int
+) -> None:
+    meters, recent = admin_api.instance.meters, RecentStats(admin_api.instance)
+    recent.take_sample(admin_api.instance.read_counters())
+
+    def problem_after(code: str, count: int) -> str:
+        meters.view[meters.counter("lb_backend_requests_total", upstream="u", backend="b", code=code)] += (
+            count
+        )
+        return recent.stats(admin_api.instance.read_counters()).problem_backends().get(("u", "b"), "")
+
+    problem_after("2xx", successes)
+    assert problem_after("5xx", failures).endswith("it returns 5xx")
+    assert problem_after("2xx", needed - 1).endswith("it returns 5xx")
+    assert problem_after("2xx", 1).startswith(f"it has recovered; before that, {failures} of its last")
+    assert problem_after("5xx", 1).endswith("it returns 5xx")
 
 
 def test_every_view_reports_the_same_failures(admin_api: AdminHarness) -> None:

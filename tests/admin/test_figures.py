@@ -143,6 +143,15 @@ def test_histories_that_are_sampled_at_different_times_count_each_member_once() 
     assert list(merge_histories(Replies(members, {}))["missing_until"]) == ["idle"]
 
 
+def test_samples_that_one_member_skips_leave_no_dip_in_the_sum() -> None:
+    def history(rate: float, *ages: float) -> HistoryReport:
+        return HistoryReport([(age, (rate,) * len(SUMMED_COLUMNS), (0,) * SUM) for age in ages])
+
+    members = {"steady": history(1, *range(0, 70, 10)), "overloaded": history(10, 0, 60)}
+
+    assert [point[1] for point in merge_histories(Replies(members, {}))["points"]] == [11] * 7
+
+
 def test_a_new_member_has_no_missing_traffic() -> None:
     points = [(float(age), (1.0,) * len(SUMMED_COLUMNS), (0,) * SUM) for age in range(0, 100, 10)]
     members = {

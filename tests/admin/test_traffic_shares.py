@@ -49,6 +49,20 @@ def test_zones_explain_a_small_share_without_symptoms(odd: ShareSample, cause: s
     assert shares["a"]["cause"] == cause
 
 
+@pytest.mark.parametrize(
+    "changed",
+    [ShareSample(0, 300, known_cause="unusable", has_changed=True), ShareSample(1, 900, has_changed=True)],
+    ids=["drained", "weight lowered"],
+)
+def test_change_of_one_backend_casts_no_suspicion_on_the_others(changed: ShareSample) -> None:
+    def causes(second: ShareSample) -> list[str]:
+        shares = compare_shares({"a": USUAL, "b": second, "c": changed}, follows_load=True)
+        return [shares[key]["cause"] for key in "ab"]
+
+    assert causes(USUAL) == ["", ""]
+    assert causes(AVOIDED) == ["", "busy"]
+
+
 def test_idle_upstream_has_only_configured_shares() -> None:
     shares = compare_shares({"a": ShareSample(3, 0), "b": ShareSample(1, 0)}, follows_load=True)
 

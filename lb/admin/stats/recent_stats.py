@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from itertools import chain, islice
 from time import monotonic
 from typing import Final
@@ -11,7 +13,9 @@ from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
 from lb.admin.stats import failure_summary
 from lb.admin.stats.backend_comparison import (
+    FAILING,
     BackendKey,
+    BackendTraffic,
     Level,
     Symptom,
     Traffic,
@@ -19,12 +23,16 @@ from lb.admin.stats.backend_comparison import (
     read_traffic,
     split_into_pools,
 )
+from lb.admin.stats.backend_status import backend_status
 from lb.admin.stats.figures import CounterSample, Figures
+from lb.admin.stats.recoveries import RECOVERED, LastFailure
 from lb.admin.stats.slowdowns import full_queues, slow_instances
 from lb.admin.stats.traffic_shares import ShareReader, highlights
 from lb.cluster.transport.rpc import Replies
+from lb.model import Health
 from lb.registry.state import Registry
 from lb.support.aligned_timers import sleep_aligned
+from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot
 
 SAMPLE_S: Final = 10.0
@@ -49,6 +57,7 @@ class RecentStats:
         self._instance = instance
         self._samples: tuple[CounterSample, ...] = ()
         self.lasting_problems: Mapping[BackendKey, Symptom] = {}  # Set by the alarm monitor.
+        self._last_failures: Mapping[BackendKey, LastFailure] = {}
 
     async def run(self) -> None:
         """Take samples until cancelled."""
@@ -67,7 +76,34 @@ class RecentStats:
         figures = Figures.between(self._samples[0] if self._samples else now, now)
         members = Replies({self._instance.name: figures}, {})
         registry = self._instance.store.registry
-        return TrafficStats(figures, reading, members, {}, registry, lasting=self.lasting_problems)
+        recovered = partial(self._find_recovered, figures)
+        return TrafficStats(
+            figures, reading, members, {}, registry, lasting=self.lasting_problems, recovered=recovered
+        )
+
+    def _find_recovered(
+        self, figures: Figures, failing: Mapping[BackendKey, BackendTraffic]
+    ) -> set[BackendKey]:
+        """Return those of the `failing` backends whose failures are over. This may run in a thread."""
+        totals = read_traffic(replace(figures, recent=figures.totals)) if failing else {}
+        now, last_failures, recovered = wall_time(), {}, set()
+        for (upstream, key), recent in failing.items():
+            total = totals[upstream][key]
+            failures = total.failures.total()
+            first = LastFailure(failures, total.requests, recent.requests / recent.failures.total(), now)
+            last = self._last_failures.get((upstream, key), first).followed_by(failures, total.requests, now)
+            last_failures[upstream, key] = last
+            if last.is_over(total.requests, self._healthy_since(upstream, key)):
+                recovered.add((upstream, key))
+        self._last_failures = last_failures
+        return recovered
+
+    def _healthy_since(self, upstream: str, key: str) -> float:
+        entry = self._instance.store.registry.upstreams.get(upstream)
+        if entry is None or key not in entry.backends:
+            return 0.0
+        status = backend_status(self._instance, upstream, entry.backends[key])
+        return (status.since or 0.0) if status.health == Health.HEALTHY and not status.ejected else 0.0
 
 
 class TrafficStats:
@@ -84,9 +120,10 @@ class TrafficStats:
             is slow for only one member.
         registry: Determines which backends are comparable.
         lasting: Known problems of backends, which may now get too few requests for `figures` to show them.
+        recovered: Selects the failing backends whose failures are over. By default, the members decide that.
     """
 
-    def __init__(
+    def __init__(  # The keyword arguments are what only this instance's own figures have.
         self,
         figures: Figures,
         own_reading: MetricsSnapshot,
@@ -95,8 +132,10 @@ class TrafficStats:
         registry: Registry | None = None,
         *,
         lasting: Mapping[BackendKey, Symptom] | None = None,
+        recovered: Callable[[Mapping[BackendKey, BackendTraffic]], set[BackendKey]] | None = None,
     ) -> None:
         self._lasting = lasting or {}
+        self._recovered = recovered or self._recovered_on_all_members
         self.figures, self.own_reading, self.members = figures, own_reading, members
         self._member_problems = member_problems
         self._registry = registry or Registry("")
@@ -139,8 +178,31 @@ class TrafficStats:
                 recent = found.setdefault(ident, [])
                 if not recent or recent[0].level < Level.DEGRADED:  # Otherwise, it has the newer numbers.
                     recent.insert(0, lasting)
+            self._mark_past_failures(found)
             self._symptoms = found
         return self._symptoms
+
+    def _mark_past_failures(self, found: dict[BackendKey, list[Symptom]]) -> None:
+        failing = {
+            (upstream, key): traffic
+            for (upstream, key), symptoms in found.items()
+            if any(each.kind == FAILING for each in symptoms)
+            and (traffic := self.traffic().get(upstream, {}).get(key))
+            and traffic.failures.total()
+        }
+        for ident in self._recovered(failing):
+            traffic = failing[ident]
+            text = f"{RECOVERED}{traffic.failures.total()} of its last {traffic.requests} requests failed"
+            found[ident] = [
+                each._replace(text=text) if each.kind == FAILING else each for each in found[ident]
+            ]
+
+    def _recovered_on_all_members(self, failing: Mapping[BackendKey, BackendTraffic]) -> set[BackendKey]:
+        past: set[BackendKey] = set()
+        present: set[BackendKey] = set()
+        for upstream, key, reason in chain.from_iterable(self._member_problems.values()):
+            (past if reason.startswith(RECOVERED) else present).add((upstream, key))
+        return (past - present) & failing.keys()
 
     def problem_backends(self) -> Mapping[BackendKey, str]:
         """Return the failing or slow backends, each with a description."""
@@ -213,7 +275,7 @@ class TrafficStats:
             return ""
         requests = int(self.figures.recent.total("lb_requests_total"))
         attempts = {
-            (upstream, key): each.requests
+            (upstream, key): failure_summary.Attempts(each.requests, each.failures.total())
             for upstream, backends in self.traffic().items()
             for key, each in backends.items()
             if each.requests

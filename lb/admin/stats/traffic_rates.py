@@ -136,9 +136,10 @@ def merge_histories(replies: Replies[HistoryReport]) -> api.Traffic:
     now = wall_time()
     points: list[tuple[float | None, ...]] = []
     for age in reversed(max(ages, key=len, default=[])):
-        nearest = [each[_nearest_index(its, age)] for each, its in zip(histories, ages, strict=True)]
+        indexes = [_index_at(each, age) for each in ages]
         _, values, durations = zip(
-            *(each for each in nearest if abs(each[0] - age) <= POINT_INTERVAL_S), strict=True
+            *(each[index] for each, index in zip(histories, indexes, strict=True) if index is not None),
+            strict=True,
         )
         sums = [round(sum(column), 2) for column in zip(*values, strict=True)]
         latency = percentiles(Histogram(tuple(map(sum, zip(*durations, strict=True))), 0.0))
@@ -153,6 +154,15 @@ def merge_histories(replies: Replies[HistoryReport]) -> api.Traffic:
         "missing_until": {name: round(now - spans[name], 1) for name in restarted if spans[name] < complete},
         "unresponsive": replies.unresponsive,
     }
+
+
+def _index_at(ages: Sequence[float], age: float) -> int | None:
+    """Return the index of the point that stands for `age`, or None if that is outside the history."""
+    nearest = _nearest_index(ages, age)
+    if abs(ages[nearest] - age) <= POINT_INTERVAL_S:
+        return nearest
+    # The point after skipped samples has the average of their whole period.
+    return bisect_left(ages, age) - 1 if ages[0] < age < ages[-1] else None
 
 
 def _nearest_index(ascending: Sequence[float], value: float) -> int:

@@ -7,7 +7,7 @@ The reason comes from the same counters as the share, so both cover the same per
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from math import sqrt
 from typing import Final, NamedTuple
 
@@ -70,6 +70,27 @@ class ShareSample(NamedTuple):
     has_changed: bool = False
 
 
+class _Group(NamedTuple):
+    """The total weight and requests of some backends."""
+
+    weight: int
+    requests: float
+
+    @classmethod
+    def of(cls, samples: Collection[ShareSample]) -> _Group:
+        return cls(sum(each.weight for each in samples), sum(each.requests for each in samples))
+
+    def share_of(self, member: ShareSample) -> float:
+        return member.weight / self.weight if self.weight else 0.0
+
+    def difference(self, member: ShareSample) -> float:
+        """Return by how many requests a member exceeds its share, or 0 if that is within the tolerance."""
+        share = self.share_of(member)
+        expected = share * self.requests
+        tolerance = max(TOLERANCE * expected, SIGMAS * sqrt(expected * (1 - share)))
+        return member.requests - expected if abs(member.requests - expected) > tolerance else 0.0
+
+
 def compare_shares(
     pool: Mapping[str, ShareSample], *, follows_load: bool, prefers_zone: bool = False
 ) -> dict[str, api.TrafficShare]:
@@ -79,23 +100,26 @@ def compare_shares(
     `follows_load` means that the balancer considers load, errors or latency. `prefers_zone` means that
     zones, and not only weights, divide the requests among these backends.
     """
-    samples = pool.values()
-    weights = sum(each.weight for each in samples)
-    total = sum(each.requests for each in samples)
+    whole = _Group.of(pool.values())
+    # A backend that was drained or changed in the period took requests that the present weights do not show.
+    serving = _Group.of([each for each in pool.values() if each.weight])
+    steady = _Group.of([each for each in pool.values() if each.weight and not each.has_changed])
+    total = whole.requests
     shares: dict[str, api.TrafficShare] = {}
     for key, each in pool.items():
-        configured = each.weight / weights if weights else 0.0
-        expected = configured * total
-        if abs(each.requests - expected) <= max(
-            TOLERANCE * expected, SIGMAS * sqrt(expected * (1 - configured))
-        ):
+        configured = whole.share_of(each)
+        if not (difference := whole.difference(each)):
             cause = ""
         elif each.known_cause:
             cause = each.known_cause
-        elif each.requests > expected:
+        elif difference > 0:
             cause = "others"
+        elif serving.difference(each) >= 0:
+            cause = ""
         elif each.symptom and follows_load:
             cause = FAILING if each.symptom == REJECTING else each.symptom
+        elif not each.has_changed and steady.difference(each) >= 0:
+            cause = ""
         elif prefers_zone and not each.has_changed:
             cause = "zone"
         else:
