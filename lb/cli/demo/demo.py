@@ -35,6 +35,7 @@ from lb.support.linux import set_parent_death_signal
 
 BACKEND_NAMES = "abc"  # The backends in the config file.
 SPARE_BACKEND = "d"  # An extra backend that the user can add or deploy.
+RELEASE_BACKEND = "f"  # The cluster demo suggests adding the spare backend, so it deploys this one.
 MEMBERS = "abc"
 RESTART_DELAY_S = 8.0  # Restart delay, long enough to observe the failure.
 READY_POLL_S = 0.05  # Polling interval until the demo is ready.
@@ -164,6 +165,16 @@ CLUSTER_BANNER = """
     {lb} backend drain demo b{last}
     {lb} events -f{first}
     kill -9 {victim}   # kills the leader, {leader}, which restarts after {rest:.0f} s
+    kill {toy}   # stops backend c, which restarts after {rest:.0f} s
+
+  Make backend a slow for {slow_for:.0f} s, and watch here how its traffic leaves and returns:
+
+    curl http://127.0.0.1:{slow}/slow
+
+  Then try a bad release, which is rolled back, and a good one:
+
+    {lb} deploy demo 127.0.0.1:{broken} {deploy}{first}
+    {lb} deploy demo 127.0.0.1:{release} {deploy}{first}
 
   The demo sets admin.trust_local_users, so any user of this machine can control it.
   Logs and data are in {directory}.
@@ -198,7 +209,7 @@ def run(proxy: int, admin: int, backend_port: int, *, cluster: bool) -> int:
             "choose ports below 65534 that are at least ten apart",
         )
     peers = find_free_ports(admin + 10, len(names), taken=fixed) if cluster else (0,)
-    letters = BACKEND_NAMES + SPARE_BACKEND + ("" if cluster else BROKEN_BACKEND)
+    letters = BACKEND_NAMES + SPARE_BACKEND + BROKEN_BACKEND + (RELEASE_BACKEND if cluster else "")
     backend_ports = dict(
         zip(letters, find_free_ports(backend_port, len(letters), {*fixed, *peers}), strict=True)
     )
@@ -458,6 +469,7 @@ class DemoSupervisor:
             slow_for=SLOW_FOR_S,
             deploy=DEPLOY_OPTIONS,
             spare=self._backend_ports.get(SPARE_BACKEND),
+            release=self._backend_ports.get(RELEASE_BACKEND),
             proxy=f"http://127.0.0.1:{nodes[0].proxy}/",
             shop=f"http://{SHOP}:{nodes[0].proxy}/",
             dashboard=f"http://127.0.0.1:{first}/",

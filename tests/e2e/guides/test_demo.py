@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -288,6 +289,9 @@ def test_cluster_demo_replicates_survives_leader_loss_and_stops_on_ctrl_c(
     status = tried(advice(each, "cluster status"), tmp_path)
     assert status.returncode == 0, status.stderr
     assert "3 voters" in status.stdout
+    assert advice(each, "stops backend c").startswith("kill ")
+    releases = re.findall(r" deploy demo 127.0.0.1:(\d+) ", each.output)
+    assert [ask(int(port)).status for port in releases] == [500, 200]
     assert "demo: d added" not in each.output
     added = tried(advice(each, "backend add"), tmp_path)
     assert added.returncode == 0, added.stderr
