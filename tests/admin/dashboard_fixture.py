@@ -72,6 +72,7 @@ def backend(key: str, address: str, requests_per_s: float, **more: Any) -> JsonD
         "weight": 1,
         "state": "active",
         "until": None,
+        "temporary": [],
         "backup": False,
         "source": "file",
         "ttl": None,

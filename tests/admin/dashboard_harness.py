@@ -48,8 +48,8 @@ class View:
         self.tab.goto(f"{self.home}#{view}")
 
     def row(self, text: str) -> Locator:
-        """Return the table row that contains a text."""
-        return self.tab.locator("tbody tr:visible", has_text=text)
+        """Return the table row that contains a text. The overview's list of sites repeats other rows."""
+        return self.tab.locator("tbody tr:visible:not(#site-summary *)", has_text=text)
 
     def click(self, name: str, within: Locator | None = None) -> None:
         """Click a button."""
@@ -84,6 +84,7 @@ def view_of(
     context = browser.new_context(
         viewport={"width": width, "height": 900},
         timezone_id=zone,
+        ignore_https_errors=home.startswith("https:"),
         color_scheme="dark" if scheme == "dark" else "light",
     )
     try:

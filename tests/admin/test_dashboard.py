@@ -139,7 +139,8 @@ def test_rejected_action_is_shown_and_can_be_forced(
         view.click(f"Drain {second}")
         view.expect_text(view.row(second), "drained")
         view.click(f"Drain {first}")
-        view.expect_text("#notes", "App would be left without an active backend")
+        view.expect_text("dialog", "App would be left without an active backend")
+        view.click("Cancel")
         view.expect_text(view.row(first), "active")
         assert view.fits_the_screen()
 
@@ -154,26 +155,6 @@ def test_rejected_action_is_shown_and_can_be_forced(
             view.expect_text(view.row(address), "active")
 
         assert all("409" in error for error in view.errors)
-
-
-def test_dashboard_reports_an_unreachable_instance(
-    browser: Browser, tmp_path: Path, backends: list[Backend]
-) -> None:
-    daemon = Daemon(tmp_path, config_of(backends[:1]), workers=1)
-    try:
-        daemon.start()
-        with view_of(browser, f"http://127.0.0.1:{daemon.admin_port}/") as view:
-            view.open()
-            view.expect_text("#state", "ready")
-            assert view.tab.locator("#trouble").is_hidden()
-
-            daemon.end()
-
-            view.expect_text("#trouble", "is not responding")
-            view.expect_text("#state", "not responding")
-            assert view.abroad == []
-    finally:
-        daemon.end()
 
 
 def test_host_names_are_searched_and_added(browser: Browser, tmp_path: Path) -> None:

@@ -30,8 +30,14 @@ host = "blog.example"
 tls = false
 backends = "{backend}"
 """
-# The name of the one row or panel that the outage concerns, by view.
-MARKED = {"overview": "shop", "sites": "shop", "upstreams": "shop", "traffic": "shop", "cluster": "a"}
+# The names of the rows or panels that the outage concerns, by view. The overview has a site and an upstream.
+MARKED = {
+    "overview": ["shop", "shop"],
+    "sites": ["shop"],
+    "upstreams": ["shop"],
+    "traffic": ["shop"],
+    "cluster": ["a"],
+}
 
 
 def visit_until(instance: Instance, event: str) -> None:
@@ -51,7 +57,7 @@ def check_every_view(view: View, pictures: Path) -> None:
         expect(view.tab.locator("#state.good")).to_have_count(0)
         if name in MARKED:
             badge = view.tab.locator(".alarm.bad:visible", has_text="upstream-down")
-            expect(badge.locator("../*[1]")).to_have_text([MARKED[name]], timeout=WAIT_TIMEOUT_MS)
+            expect(badge.locator("../*[1]")).to_have_text(MARKED[name], timeout=WAIT_TIMEOUT_MS)
             view.tab.screenshot(path=pictures / f"{name}.png")
         if name == "sites":
             view.expect_text(view.row("shop").locator(".word.bad"), "1 of 1 usable")

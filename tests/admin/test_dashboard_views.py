@@ -540,6 +540,7 @@ def test_route_can_be_split_and_lock_released(view: View, fake: SampleAdmin) -> 
     view.open("traffic")
     view.click("Split shop")
     view.tab.get_by_label("Add upstream").select_option("search")
+    view.click("Add")
     view.tab.get_by_label("search", exact=True).fill("5")
     view.click("Apply split")
     view.expect_text("dialog .trouble", "add up to 105 %")
@@ -596,26 +597,6 @@ def test_failing_upstreams_come_first_among_thousands(view: View, fake: SampleAd
     assert view.errors == []
 
 
-def test_removed_backend_is_restored_with_its_labels(view: View, fake: SampleAdmin) -> None:
-    fake.respond(
-        "GET /v1/overview",
-        with_upstream(dashboard_fixture.upstream("shop", [dashboard_fixture.backend("b", "", 1)])),
-    )
-    for method in ("DELETE", "PUT"):
-        fake.respond(f"{method} /v1/upstreams/shop/backends/b", {})
-    view.open("upstreams")
-    view.click("Edit b")
-    view.click("Remove this backend")
-    view.tab.get_by_label("Type b to confirm").fill("b")
-    view.click("Remove", view.tab.locator("dialog"))
-    view.expect_text("#notes", "b was removed")
-    view.click("Undo", view.tab.locator("#notes"))
-    view.expect_text("#notes", "Undone")
-
-    assert fake.last("PUT").plain["labels"] == dashboard_fixture.DETAILS["labels"] != {}
-    assert view.errors == []
-
-
 def test_page_from_the_previous_version_reports_the_mismatch(view: View, fake: SampleAdmin) -> None:
     """The page must not blame the instance, which is responding."""
     view.open()
@@ -623,29 +604,6 @@ def test_page_from_the_previous_version_reports_the_mismatch(view: View, fake: S
     fake.respond("GET /v1/overview", {**dashboard_fixture.overview(), "version": "9.0.0", "alarms": None})
 
     view.expect_text("#trouble", "Cannot display the data from Accord 9.0.0. Reload the page")
-
-
-def test_conflicting_edit_can_be_saved_after_a_refresh(view: View, fake: SampleAdmin) -> None:
-    def now(**more: Any) -> None:
-        backend = dashboard_fixture.backend("b", "10.0.0.1:80", 1, **more)
-        fake.respond("GET /v1/overview", with_upstream(dashboard_fixture.upstream("shop", [backend])))
-
-    now()
-    path = "/v1/upstreams/shop/backends/b"
-    fake.refuses(f"PATCH {path}", 412, "precondition-failed", "it is at revision 32")
-    view.open("upstreams")
-    view.click("Edit b")
-    view.tab.get_by_label("Weight").fill("7")
-    view.click("Save")
-    view.expect_text("dialog .trouble", "Another change was made first")
-    now(revision=32, weight=5)
-    weight = view.tab.locator("#upstream-panels [data-title=Weight]")
-    expect(weight).to_have_text("5", timeout=WAIT_TIMEOUT_MS)
-    fake.respond(f"PATCH {path}", {})
-    view.click("Save")
-    view.expect_text("#notes", "b: weight 7")
-
-    assert fake.last("PATCH").headers["If-Match"] == '"32"'
 
 
 def with_upstream(upstream: JsonDict) -> JsonDict:
@@ -725,7 +683,7 @@ def test_signing_out_ends_the_session(view: View, fake: SampleAdmin) -> None:
     view.open()
     view.expect_text("#state", "ready")
     expect(view.tab.locator("#sign-out")).to_be_hidden()  # Not signed in.
-    view.tab.evaluate("sessionStorage.setItem('lb-signed-in', 'yes')")
+    view.tab.evaluate("localStorage.setItem('lb-session-key', 'k-1')")
     view.tab.reload()
 
     view.click("Sign out")

@@ -119,10 +119,11 @@ class BackendRow(BackendSummary, HealthRow, Percentiles):
     A backend and its traffic.
 
     `anomalies` describes, by field, how it differs from the others. `responses` counts its responses
-    by status class, and is empty for a TCP backend.
+    by status class, and is empty for a TCP backend. `temporary` names the fields that revert at `until`.
     """
 
     key: str
+    temporary: list[str]
     anomalies: dict[str, str]
     responses: dict[str, int]
     requests_per_s: float

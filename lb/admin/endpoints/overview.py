@@ -372,6 +372,7 @@ class _UpstreamRowBuilder:
             "weight": backend.weight,
             "state": backend.state.value,
             "until": backend.until,
+            "temporary": list(backend.revert_to),
             "backup": backend.backup,
             "source": backend.source.value,
             "ttl": backend.ttl,

@@ -1,63 +1,125 @@
-// Runs user actions. A success is reported with an undo button if it can be undone, and a failure
-// with the API's error message. In both cases, the tables are refreshed immediately.
+// Every action goes through `perform`. It sends only the fields that the operator changed, with the revision
+// that the operator saw, so the instance refuses it if someone else has made a change since then.
+//
+// An action is { method, path, body, query, revision, timeoutMs, done }. A `revision` of 0 means that its target
+// did not exist. `done` is the message for a success, or a function that builds it from the response.
 
 import { button, byId, make, setMessage } from "./page.js";
 import { NoTokenError, ask } from "./session.js";
 
 const SHOWN_MS = 12000;
+const UNDO_SEARCH_MAX = 200; // The number of recent changes among which an action is looked up.
+
+export const CONFLICT = "precondition-failed";
 
 let lookAgain = () => {};
+let shownRevision = () => 0;
 
-export function afterActions(look) {
+// `look` refreshes the page, and `revision` returns the registry revision that the page shows.
+export function afterActions(look, revision) {
   lookAgain = look;
+  shownRevision = revision;
 }
 
-export function say(text, undo = null) {
+export function say(text) {
   const message = make("span");
   setMessage(message, text);
   const note = make("li", "", message);
-  const close = () => note.remove();
-  if (undo) {
-    note.append(button("Undo", "quiet", () => {
-      close();
-      undo();
-    }));
-  }
-  const away = button("×", "quiet", close);
-  away.setAttribute("aria-label", "Close");
-  note.append(away);
+  const close = button("×", "quiet", () => note.remove());
+  close.setAttribute("aria-label", "Close");
+  note.append(close);
   byId("notes").replaceChildren(note);
-  setTimeout(close, SHOWN_MS);
+  setTimeout(() => note.remove(), SHOWN_MS);
+  return note;
 }
 
 export function inWords(error) {
-  if (error.code === "precondition-failed") {
-    return "Another change was made first. Review the current values and try again.";
-  }
+  if (error instanceof NoTokenError) return "The session has expired.";
+  if (error.code === CONFLICT) return "Another change was made first. Review the current values and try again.";
   if (error.name === "TimeoutError") return "The request timed out. The change may or may not have been applied.";
   if (error instanceof TypeError) return "Cannot reach the instance. Check whether the change was applied.";
-  const hint = error.hint ? `. ${error.hint[0].toUpperCase()}${error.hint.slice(1)}` : "";
-  return `${error.message[0].toUpperCase()}${error.message.slice(1)}${hint}.`;
+  const hint = error.hint?.replace(/(, or )?retry with --force.*/, ""); // A dialog has a button for that.
+  return [error.message, hint].filter(Boolean).map((each) => `${each[0].toUpperCase()}${each.slice(1)}.`).join(" ");
 }
 
-// Run a button's action, and return whether it succeeded.
-export async function act(done, request, undo = null) {
-  try {
-    await ask(...request);
-  } catch (error) {
-    say(error instanceof NoTokenError ? "The session has expired." : inWords(error));
-    lookAgain();
-    return false;
+function conditionOf(revision) {
+  if (revision === undefined) return {};
+  return revision ? { "If-Match": `"${revision}"` } : { "If-None-Match": "*" };
+}
+
+async function perform(action, force = false) {
+  const { method, path, body, query = {}, revision, timeoutMs, done } = action;
+  const url = new URL(path, location.origin);
+  for (const [name, value] of Object.entries({ force, ...query })) {
+    if (value) url.searchParams.set(name, value);
   }
-  say(done, undo && (() => act("Undone.", undo)));
-  lookAgain();
-  return true;
+  const before = shownRevision() ?? Infinity;
+  const response = await ask(url.pathname + url.search, method, body, conditionOf(revision), timeoutMs);
+  const note = say([typeof done === "string" ? done : done(response), ...response.warnings ?? []].join(" "));
+  if (response.revision > before && !action.isUndo) offerUndo(note, action, response.revision);
 }
 
-// A dialog with a form. `fields` are elements. `submit` returns the request to send, or reports
-// missing input. The user confirms an irreversible action by typing the target's name.
+// Run a button's action. If it would leave too few backends, ask for a confirmation.
+export async function act(action) {
+  try {
+    await perform(action);
+  } catch (error) {
+    if (error.code !== "would-empty") say(inWords(error));
+    else {
+      openDialog({
+        title: "Apply this change anyway?",
+        intro: inWords(error),
+        verb: "Apply anyway",
+        className: "danger",
+        submit: () => ({ ...action, query: { ...action.query, force: true } }),
+      });
+    }
+  }
+  await lookAgain();
+}
 
-export function openDialog({ title, intro = "", fields = [], verb, className = "", typed = "", submit, done }) {
+// Undo. The change history has the request that reverts a change, until a later change makes it obsolete.
+
+export function undo(change) {
+  const [method, path, body] = change.undo;
+  const done = `Undone: ${change.text}`;
+  return act({ method, path, body: body ?? undefined, revision: change.undo_revision, done, isUndo: true });
+}
+
+async function findUndoable({ path }, revision) {
+  const { changes } = await ask(`/v1/changes?limit=${UNDO_SEARCH_MAX}`);
+  // An action that changes nothing returns the revision of someone else's change.
+  const isSameTarget = ([, target]) => decodeURIComponent(path).startsWith(decodeURIComponent(target.split("?")[0]));
+  return changes.find((each) => each.revision === revision && each.undo && isSameTarget(each.undo));
+}
+
+async function offerUndo(note, action, revision) {
+  if (!await findUndoable(action, revision).catch(() => null)) return; // The next poll reports a failure.
+  note.lastChild.before(button("Undo", "quiet", async () => {
+    note.remove();
+    try {
+      const change = await findUndoable(action, revision);
+      if (change) await undo(change);
+      else say("Nothing was undone, because a later change has replaced this one.");
+    } catch (error) {
+      say(inWords(error));
+    }
+  }));
+}
+
+// Input that a dialog refuses. With `mayForce`, the operator can apply it anyway.
+export class InputError extends Error {
+  constructor(message, mayForce = false) {
+    super(message);
+    this.mayForce = mayForce;
+  }
+}
+
+// A dialog with a form. `fields` are elements. `submit` returns the action, or throws an InputError.
+// After a conflict, `reload` must show the current values, to which the next attempt then applies.
+// The user confirms an irreversible action by typing the target's name, `typed`.
+
+export function openDialog({ title, intro = "", fields = [], verb, className = "", typed = "", submit, reload }) {
   const errorLine = make("p", "bad trouble");
   errorLine.setAttribute("role", "alert");
   const go = make("button", className || "first", verb);
@@ -78,30 +140,26 @@ export function openDialog({ title, intro = "", fields = [], verb, className = "
   form.append(errorLine, make("div", "buttons", cancel, anyway, go));
 
   async function send(force) {
-    const request = submit(force);
-    if (typeof request === "string") {
-      setMessage(errorLine, request);
-      return;
-    }
     go.disabled = true;
+    anyway.hidden = true;
     try {
-      const response = await ask(...request);
+      await perform(await submit(force), force);
       dialog.close();
-      const { text, undo } = done(response);
-      say(text, undo && (() => act("Undone.", undo)));
-    } catch (error) {
-      setMessage(errorLine, inWords(error));
-      anyway.hidden = error.code !== "would-empty";
-    } finally {
-      go.disabled = false;
       lookAgain();
+    } catch (error) {
+      const looking = lookAgain();
+      if (error.code === CONFLICT) await looking.then(reload).catch(() => null); // The page reports an outage.
+      setMessage(errorLine, inWords(error));
+      anyway.hidden = error.code !== "would-empty" && !error.mayForce;
     }
+    go.disabled = false;
   }
 
   form.addEventListener("submit", (event) => {
     event.preventDefault();
     send(false);
   });
+  form.addEventListener("input", () => { anyway.hidden = true; }); // The warning was about other values.
   const dialog = showDialog(title, "", form);
   return dialog;
 }

@@ -119,30 +119,34 @@ function* merged(own) {
   }
 }
 
-function* alarms({ alarms: own, member_problems: memberProblems, traffic }) {
+// Yield the view, the text and the tone of each line, and its alarm if that is this instance's.
+function* alarms({ alarms: own, member_alarms: others, member_problems: memberProblems, traffic }) {
   for (const each of merged(own)) {
-    if (!SHOWN_ELSEWHERE.has(each.alarm)) yield [target(each), each.text, each];
+    if (!SHOWN_ELSEWHERE.has(each.alarm)) yield [target(each), each.text, TONES[each.severity] ?? "faint", each];
   }
-  if (traffic.failures) yield ["requests", traffic.failures];
+  if (traffic.failures) yield ["requests", traffic.failures, "bad"];
   for (const { upstream, backend, reason } of traffic.problem_backends) {
     const subject = `${upstream}/${backend}`;
     if (own.some((each) => each.subject === subject)) continue;
-    yield [target({ subject, view: "upstreams" }), `backend ${subject}: ${reason}`];
+    yield [target({ subject, view: "upstreams" }), `backend ${subject}: ${reason}`, "warn"];
   }
-  for (const text of traffic.slowdowns) yield ["upstreams", text];
-  for (const text of memberProblems) yield ["cluster", text];
+  for (const text of traffic.slowdowns) yield ["upstreams", text, "warn"];
+  const critical = others.filter((each) => each.severity === "critical");
+  for (const text of memberProblems) {
+    yield ["cluster", text, critical.some((each) => text.includes(each.text)) ? "bad" : "warn"];
+  }
 }
 
 export function drawAlarms(overview) {
-  const isInfo = ([, , alarm]) => alarm?.severity === "info";
+  const isInfo = ([, , , alarm]) => alarm?.severity === "info";
   const found = [...alarms(overview)].sort((one, other) => isInfo(one) - isInfo(other));
   const lines = found.slice(0, LINES_MAX);
-  if (found.length > LINES_MAX) lines.push(["upstreams", `and ${found.length - LINES_MAX} more`]);
+  if (found.length > LINES_MAX) lines.push(["upstreams", `and ${found.length - LINES_MAX} more`, "faint"]);
   if (drawn === JSON.stringify(lines)) return; // Keep unchanged links, so that no click is lost.
   drawn = JSON.stringify(lines);
   byId("alarms").hidden = !lines.length;
-  byId("alarms").replaceChildren(...lines.map(([view, text, alarm]) => {
-    const link = make("a", alarm ? TONES[alarm.severity] ?? "faint" : "");
+  byId("alarms").replaceChildren(...lines.map(([view, text, tone, alarm]) => {
+    const link = make("a", tone);
     setMessage(link, text);
     link.href = `#${view}`;
     const facts = alarm ? ` (${alarm.severity}, since ${time(alarm.since)})` : "";

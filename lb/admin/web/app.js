@@ -10,16 +10,17 @@ import { closeEvents, followEvents } from "./events.js";
 import { alarm, drawCluster, followInstances, isHealthy, isSingle, placeCluster } from "./cluster.js";
 import { placeHosts } from "./hosts.js";
 import { drawInstances, selectAllInstances, selectedInstance } from "./instances.js";
-import { Table, byId, facts, formatBytes, printable, setMessage, setText, span, time, wordCell } from "./page.js";
-import { followFailures, followRequests, placeRequests } from "./requests.js";
-import { NoTokenError, ask, askForToken, learnRole, listenForToken, useLoginLink } from "./session.js";
-import { drawSitesView, followSites, placeSites, showSite } from "./sites.js";
+import { Table, byId, clock, facts, formatBytes, printable, setMessage, setText, span, time, wordCell } from "./page.js";
+import { drawListenerChoice, followFailures, followRequests, placeRequests } from "./requests.js";
+import { NoTokenError, Refusal, ask, askForToken, learnRole, listenForToken, useLoginLink } from "./session.js";
+import { drawSitesView, followSiteSummary, followSites, placeSites, showSite } from "./sites.js";
 import { drawTraffic, followHistory, placeTraffic } from "./traffic.js";
 import { drawUpstreams, listenForUpstreams, upstreamsQuery } from "./upstreams.js";
 
 const EVERY_MS = 1000;
+const OVERDUE_MS = 5000; // A frozen instance still accepts connections, so a request fails only much later.
 const FOLLOWED = {
-  overview: () => Promise.all([followHistory(), followFailures()]),
+  overview: () => Promise.all([followHistory(), followFailures(), followSiteSummary()]),
   sites: followSites,
   requests: followRequests,
   clients: followClients,
@@ -29,6 +30,7 @@ const FOLLOWED = {
 
 let timer = 0;
 let latest = null; // The last overview of all upstreams, for views that are opened between polls.
+let drawn = null; // The last overview that was drawn, and the Unix time of that.
 let usage = new Map(); // The workers' latest CPU and memory use, by PID.
 let round = 0; // Incremented when the page's visibility or view changes, to discard stale responses.
 
@@ -52,20 +54,31 @@ function updateUsage({ usage: processes, uptime_s: at }) {
   }));
 }
 
+// An unknown upstream gives an overview without upstreams.
+async function askOverview(view, only) {
+  const query = view === "upstreams" ? upstreamsQuery(only) : new URLSearchParams({ limit: "0" });
+  query.set("instance", selectedInstance());
+  try {
+    return await ask(`/v1/overview?${query}`);
+  } catch (error) {
+    if (error.code !== "not-found" || !query.has("upstream")) throw error;
+    return { ...await askOverview("overview"), upstreams: [] };
+  }
+}
+
 async function look() {
   const mine = ++round;
   clearTimeout(timer);
   const [view, only] = shown();
+  const overdue = setTimeout(() => mine === round && showOutdated("The instance is not responding"), OVERDUE_MS);
   try {
     if (!document.body.dataset.role) await learnRole();
-    const query = view === "upstreams" ? upstreamsQuery(only && decodeURIComponent(only))
-      : new URLSearchParams({ limit: "0" });
-    query.set("instance", selectedInstance());
-    const [overview] = await Promise.all([ask(`/v1/overview?${query}`), FOLLOWED[view]?.()]);
+    const [overview] = await Promise.all([askOverview(view, only), FOLLOWED[view]?.()]);
     if (mine !== round) return;
-    if (!query.has("upstream")) latest = overview;
+    if (view !== "upstreams" || !only) latest = overview;
+    drawn = { overview, at: Date.now() / 1000 };
     try {
-      draw(overview, view);
+      draw(overview, view, only);
     } catch (error) { // After an upgrade, the old page may not understand the response.
       showError(`Cannot display the data from Accord ${overview.version}. Reload the page (${error.message}).`);
     }
@@ -73,27 +86,37 @@ async function look() {
   } catch (error) {
     if (mine !== round) return;
     if (error instanceof NoTokenError) {
-      stop();
-      delete document.body.dataset.role;
-      mark("warn", "signed out");
-      byId("worst-alarm").hidden = true;
-      showError("");
-      askForToken(error.message);
+      showSignedOut(error.message);
       return;
     }
     if (error.code === "not-found" && selectAllInstances()) { // The member may have been removed.
       look();
       return;
     }
-    if (error.code === "not-found" && view === "upstreams" && only) {
-      location.hash = "#upstreams";
-      return;
-    }
-    mark("bad", "not responding");
-    showError(error.code ? `The instance returned an error: ${error.message}.`
-      : `The instance is not responding: ${error.message}. The data below is out of date.`);
+    showOutdated(error instanceof Refusal ? `The instance returned an error: ${error.message}` : "The instance is not responding");
+  } finally {
+    clearTimeout(overdue);
   }
   timer = setTimeout(look, EVERY_MS);
+}
+
+function showSignedOut(why) {
+  stop();
+  mark("warn", "signed out");
+  facts("facts", {});
+  byId("worst-alarm").hidden = true;
+  showError("");
+  askForToken(why);
+}
+
+// Dim and date the figures, and withdraw what the page says about the cluster.
+function showOutdated(why) {
+  document.body.classList.add("outdated");
+  mark("bad", "not responding");
+  showError(drawn ? `${why}. The data below is from ${time(drawn.at)}, and out of date.` : `${why}.`);
+  if (!drawn) return;
+  facts("facts", { cluster: isSingle(drawn.overview.cluster) ? null : "unknown", "data from": clock(drawn.at) });
+  drawCluster(drawn.overview.cluster);
 }
 
 function showError(text) {
@@ -106,8 +129,9 @@ function mark(className, text) {
   setText(byId("state-text"), text);
 }
 
-function draw(overview, view) {
+function draw(overview, view, only) {
   const { cluster } = overview;
+  document.body.classList.remove("outdated");
   document.title = `${printable(overview.name)} · Accord`;
   setText(byId("name"), overview.name);
   rankAlarms(overview);
@@ -117,14 +141,15 @@ function draw(overview, view) {
   else mark("bad", `not ready: ${overview.not_ready_reason}`);
   const role = cluster.role === "leader" ? "leader" : `${cluster.role}, leader ${cluster.leader || "none"}`;
   facts("facts", {
-    cluster: isSingle(cluster) ? null : role,
+    cluster: isSingle(cluster) ? null : cluster.quorum ? role : "no quorum",
     config: `generation ${overview.config.generation}`,
     uptime: span(overview.uptime_s),
     version: overview.version,
   });
   showError(isHealthy(cluster) ? "" : `${alarm(cluster)}.`);
   drawInstances(overview, view);
-  if (view === "upstreams") drawUpstreams(overview.upstreams);
+  if (view === "upstreams") drawUpstreams(overview.upstreams, only);
+  if (view === "requests") drawListenerChoice(overview.listeners);
   if (view === "sites") drawSitesView(overview.certificates);
   if (view === "overview") drawDeploys(overview.deploys);
   drawTables(overview);
@@ -156,12 +181,20 @@ function drawConfig(state) {
 
 function shown() {
   const [view, only] = location.hash.slice(1).split("/");
-  return byId(`view-${view}`) ? [view, only] : ["overview", ""];
+  return byId(`view-${view}`) ? [view, decoded(only ?? "")] : ["overview", ""];
+}
+
+function decoded(text) {
+  try {
+    return decodeURIComponent(text);
+  } catch { // A typed URL may have a stray percent sign.
+    return text;
+  }
 }
 
 function turn() {
   const [view, only] = shown();
-  if (view === "sites") showSite(only ?? "");
+  if (view === "sites") showSite(only);
   for (const section of document.querySelectorAll("[id^=view-]")) {
     section.hidden = section.id !== `view-${view}`;
   }
@@ -218,6 +251,6 @@ placeHosts(look);
 byId("workers").append(workers.element);
 byId("instance").addEventListener("change", look);
 listenForUpstreams(look);
-afterActions(look);
+afterActions(look, () => drawn?.overview.revision);
 listenForToken(look);
 useLoginLink().then(turn);

@@ -1,12 +1,13 @@
 // Cluster-wide state other than backends: config rollouts and locks.
 
-import { act, choice, input, label, openDialog } from "./actions.js";
+import { choice, input, label, openDialog, undo } from "./actions.js";
 import { Table, ago, button, byId, make, setText, span, time, whose, wordCell } from "./page.js";
 import { ask } from "./session.js";
 
 const TONES = { committed: "good", confirmed: "good", active: "good", unconfirmed: "warn", voting: "warn" };
 
 const CHANGES = 100;
+const ROLLOUT_TIMEOUT_MS = 60000; // For every instance to vote and then apply the config.
 
 let inForce = null;
 
@@ -29,6 +30,7 @@ const rollouts = new Table("Rollouts", [
   { title: "Rollout", className: "name", show: (each) => `${each.id} ${each.name}` },
   {
     title: "State",
+    className: "reason",
     fill: wordCell((each) => [
       each.state + (each.id === inForce ? ", active" : ""),
       each.id === inForce ? "good" : TONES[each.state] ?? "faint",
@@ -68,15 +70,12 @@ const history = new Table("Change history", [
     title: "",
     className: "acts needs-write",
     fill(cell, change) {
-      const undo = button("Undo", "", () => {
-        const [method, path, body] = change().undo;
-        return act(`Undone: ${change().text}`, [path, method, body ?? undefined]);
-      });
-      cell.append(undo);
+      const back = button("Undo", "", () => undo(change()));
+      cell.append(back);
       return (each) => {
-        undo.hidden = !each.undo;
-        undo.className = each.kind === "reload" ? "needs-admin" : "";
-        undo.setAttribute("aria-label", `Undo ${each.text}`);
+        back.hidden = !each.undo;
+        back.className = each.kind === "reload" ? "needs-admin" : "";
+        back.setAttribute("aria-label", `Undo ${each.text}`);
       };
     },
   },
@@ -108,8 +107,7 @@ function breakLock(lock) {
     typed: lock.name,
     verb: "Break lock",
     className: "danger",
-    submit: () => [`/v1/locks/${encodeURIComponent(lock.name)}/break`, "POST"],
-    done: () => ({ text: `Lock ${lock.name} was released.` }),
+    submit: () => ({ method: "POST", path: `/v1/locks/${encodeURIComponent(lock.name)}/break`, done: `Lock ${lock.name} was released.` }),
   });
 }
 
@@ -118,8 +116,12 @@ function end(rollout, how, verb, intro) {
     title: `${verb}: ${rollout.name}`,
     intro,
     verb,
-    submit: () => [`/v1/rollouts/${rollout.id}/${how}`, "POST"],
-    done: () => ({ text: `Rollout ${rollout.id}: ${how} done.` }),
+    submit: () => ({
+      method: "POST",
+      path: `/v1/rollouts/${rollout.id}/${how}`,
+      timeoutMs: ROLLOUT_TIMEOUT_MS,
+      done: `Rollout ${rollout.id}: ${how} done.`,
+    }),
   });
 }
 
@@ -142,8 +144,12 @@ function offer() {
     intro: "Every instance validates the config first. It is then applied on all instances or on none.",
     fields: [label("File", file), label("Config", text), label("Confirmation", within)],
     verb: "Roll out",
-    submit: () => ["/v1/rollouts", "POST",
-      { config: text.value, name, ...(within.value ? { confirm_timeout: within.value } : {}) }],
-    done: (response) => ({ text: `${response.name} is active on all instances.` }),
+    submit: () => ({
+      method: "POST",
+      path: "/v1/rollouts",
+      body: { config: text.value, name, ...(within.value ? { confirm_timeout: within.value } : {}) },
+      timeoutMs: ROLLOUT_TIMEOUT_MS,
+      done: (response) => `${response.name} is active on all instances.`,
+    }),
   });
 }

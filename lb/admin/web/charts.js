@@ -8,6 +8,8 @@ const WIDTH = 360;
 const HEIGHT = 100;
 const STEPS = 4; // Intervals on the vertical axis.
 const TIME_LABELS_MAX = 5;
+const DURATION_MIN_S = 300;
+const GAP_INTERVALS = 1.75; // Points that are further apart have a skipped sample between them.
 const MARK_REACH = 0.02; // How near the pointer must be to a marker, as a fraction of the width.
 const MARKS_EXPLAINED = "Dashed lines mark changes, such as reloads. Point at one for details.";
 
@@ -15,6 +17,22 @@ function svg(tag, attributes) {
   const made = document.createElementNS(SVG, tag);
   for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
   return made;
+}
+
+// Split the points into runs without a skipped sample, in which `valueOf` returns no null. A point covers the
+// interval that ends at it, so each run starts with a copy of its first point, and even a single one is visible.
+function runsOf(points, seconds, valueOf) {
+  const runs = [];
+  let previous = null;
+  for (const point of points) {
+    const isKnown = valueOf(point) !== null;
+    if (isKnown && (!previous || point.at - previous.at > GAP_INTERVALS * seconds)) {
+      runs.push([{ ...point, at: point.at - seconds }]);
+    }
+    if (isKnown) runs.at(-1).push(point);
+    previous = isKnown ? point : null;
+  }
+  return runs;
 }
 
 // `series`: { name, tone, stacked, of: (point) => number or null }. `say` formats a value,
@@ -31,7 +49,7 @@ export class Chart {
       viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true",
     });
     this.cursor = svg("line", { y1: 0, y2: HEIGHT, class: "cursor" });
-    this.shapes = series.map((each) => svg(each.stacked ? "polygon" : "polyline", { class: each.tone }));
+    this.shapes = svg("g", {});
     for (let step = 0; step < STEPS; step += 1) {
       const y = (HEIGHT * step) / STEPS;
       this.drawing.append(svg("line", { x1: 0, x2: WIDTH, y1: y, y2: y, class: "grid" }));
@@ -39,7 +57,7 @@ export class Chart {
     this.marks = svg("g", { class: "marks" });
     this.gap = svg("rect", { height: HEIGHT, width: 0, class: "gap" });
     this.gapNote = make("p", "gap-note");
-    this.drawing.append(this.gap, ...this.shapes, this.marks, this.cursor);
+    this.drawing.append(this.gap, this.shapes, this.marks, this.cursor);
     this.yAxis = make("div", "y-axis", ...Array.from({ length: STEPS + 1 }, () => make("span")));
     this.xAxis = make("div", "x-axis");
     this.when = make("span", "faint");
@@ -70,48 +88,38 @@ export class Chart {
   // Each item of `changes` is drawn as a marker, whose text is shown when the pointer is near it.
   draw(points, seconds, changes) {
     this.points = points;
-    const sums = points.map(() => 0);
-    const lines = this.series.map((each) => points.map((point, i) => {
-      const value = each.of(point);
-      if (!each.stacked || value === null) return value;
-      sums[i] += value;
-      return sums[i];
-    }));
-    const highest = Math.max(0, ...lines.flat().filter((value) => value !== null));
+    this.seconds = seconds;
+    this.end = points.at(-1)?.at ?? Date.now() / 1000;
+    this.duration = Math.max(DURATION_MIN_S, this.end - (points[0]?.at ?? this.end) + seconds);
+    const base = (point, i) => this.series.slice(0, i).reduce((sum, each) => sum + (each.stacked ? each.of(point) : 0), 0);
+    const height = (point, i) => base(point, i) + this.series[i].of(point);
+    const highest = Math.max(0, ...points.flatMap((point) => this.series.map((_, i) => height(point, i))));
     const top = roundUp(highest / STEPS) * STEPS;
-    this.slots = Math.max(points.length, 30);
-    const place = (value, i) =>
-      `${this.x(i).toFixed(1)},${(HEIGHT - (value / top) * HEIGHT).toFixed(1)}`;
-    // A point covers the interval that ends at it, so even a single point is visible.
-    const places = (line) => [...line.slice(0, 1), ...line].map((value, at) =>
-      (value === null ? "" : place(value, at - 1))).filter(Boolean);
-    lines.forEach((line, i) => {
-      const shape = this.shapes[i];
-      const upper = places(line);
-      if (this.series[i].stacked && line.length) {
-        const below = i && this.series[i - 1].stacked ? lines[i - 1] : line.map(() => 0);
-        upper.push(...places(below).reverse());
-      }
-      shape.setAttribute("points", upper.join(" "));
-    });
+    const place = ({ at }, value) => `${this.x(at).toFixed(1)},${(HEIGHT - (value / top) * HEIGHT).toFixed(1)}`;
+    this.shapes.replaceChildren(...this.series.flatMap((each, i) => runsOf(points, seconds, each.of).map((run) => {
+      const outline = run.map((point) => place(point, height(point, i)));
+      if (each.stacked) outline.push(...run.map((point) => place(point, base(point, i))).reverse());
+      return svg(each.stacked ? "polygon" : "polyline", { class: each.tone, points: outline.join(" ") });
+    })));
     this.changes = changes.filter(({ at }) => points.length && at >= points[0].at - seconds).map((each) =>
-      ({ ...each, x: Math.min(WIDTH, this.x(points.length - 1 - (points.at(-1).at - each.at) / seconds)) }));
+      ({ ...each, x: Math.min(WIDTH, this.x(each.at)) }));
     this.marks.replaceChildren(...this.changes.map(({ x }) => svg("line", { x1: x, x2: x, y1: 0, y2: HEIGHT })));
     [...this.yAxis.children].forEach((label, i) => setText(label,
       ((top * (STEPS - i)) / STEPS).toLocaleString("en", { maximumSignificantDigits: 3 })));
-    this.labelTimes(points.at(-1)?.at ?? Date.now() / 1000, this.slots * seconds);
+    this.labelTimes(this.end, this.duration);
     this.point(this.at);
   }
 
   // Shade the period that lacks an instance's traffic. `until` has the Unix times at which late histories start.
-  markMissing(until, unresponsive, seconds) {
+  markMissing(until, unresponsive) {
     const parts = [...Object.entries(until).map(([name, at]) => `${name} before it started at ${clock(at)}`),
       ...unresponsive.map((name) => `${name}, which does not respond`)];
     const end = unresponsive.length ? Infinity : Math.max(0, ...Object.values(until));
-    const count = this.points.filter(({ at }) => at < end - seconds / 2).length;
-    this.gap.setAttribute("x", this.x(-1));
-    this.gap.setAttribute("width", (count / this.slots) * WIDTH);
-    setText(this.gapNote, count ? `The shaded period lacks the traffic of ${parts.join(", and of ")}.` : "");
+    const last = this.points.findLast(({ at }) => at < end - this.seconds / 2);
+    const start = last ? this.x(this.points[0].at - this.seconds) : 0;
+    this.gap.setAttribute("x", start);
+    this.gap.setAttribute("width", last ? Math.round(this.x(last.at) - start) : 0);
+    setText(this.gapNote, last ? `The shaded period lacks the traffic of ${parts.join(", and of ")}.` : "");
   }
 
   // Label round minutes in the `duration` seconds before the Unix time `end`.
@@ -126,23 +134,24 @@ export class Chart {
     this.xAxis.replaceChildren(...labels);
   }
 
-  x(i) {
-    return ((this.slots - this.points.length + i + 1) / this.slots) * WIDTH;
+  x(at) {
+    return (1 - (this.end - at) / this.duration) * WIDTH;
   }
 
+  // Show the values at a fraction `share` of the width, or the current ones if it is null.
   point(share) {
     this.at = share;
-    const last = this.points.length - 1;
-    const i = Math.min(last, Math.max(0, Math.round(share * this.slots) - this.slots + last));
-    const point = share === null ? null : this.points[i];
+    const isPointing = share !== null && this.points.length > 0;
+    const at = Math.min(this.end, this.end - (1 - share) * this.duration);
+    const point = isPointing && this.points.find((each) => each.at >= at && each.at - at <= GAP_INTERVALS * this.seconds);
     this.cursor.setAttribute("visibility", point ? "visible" : "hidden");
     if (point) {
-      this.cursor.setAttribute("x1", this.x(i));
-      this.cursor.setAttribute("x2", this.x(i));
+      this.cursor.setAttribute("x1", this.x(point.at));
+      this.cursor.setAttribute("x2", this.x(point.at));
     }
-    const values = point ?? this.current?.values;
+    const values = isPointing ? point : this.current?.values;
     this.series.forEach((each, at) => setText(this.values[at], this.say(values && each.of(values))));
-    setText(this.when, point ? `at ${clock(point.at)}` : this.current?.period);
+    setText(this.when, isPointing ? `at ${clock(point?.at ?? at)}` : this.current?.period);
     setText(this.note, this.describeMarks(share));
   }
 
@@ -164,16 +173,15 @@ function roundUp(value) {
 }
 
 export function sparkline() {
-  const line = svg("polyline", {});
-  const made = svg("svg", { viewBox: "0 0 120 26", preserveAspectRatio: "none", "aria-hidden": "true" });
-  made.append(line);
+  const element = svg("svg", { viewBox: "0 0 120 26", preserveAspectRatio: "none", "aria-hidden": "true" });
   return {
-    element: made,
-    draw(values) {
-      const top = Math.max(...values, 1e-9);
-      const step = 120 / Math.max(values.length - 1, 1);
-      line.setAttribute("points", values.map((value, i) =>
-        `${(i * step).toFixed(1)},${(25 - (24 * (value ?? 0)) / top).toFixed(1)}`).join(" "));
+    element,
+    draw(points, seconds, valueOf) {
+      const top = Math.max(...points.map(valueOf), 1e-9);
+      const start = points[0]?.at - seconds;
+      const place = (point) =>
+        `${((120 * (point.at - start)) / (points.at(-1).at - start)).toFixed(1)},${(25 - (24 * valueOf(point)) / top).toFixed(1)}`;
+      element.replaceChildren(...runsOf(points, seconds, valueOf).map((run) => svg("polyline", { points: run.map(place).join(" ") })));
     },
   };
 }

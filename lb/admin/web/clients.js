@@ -1,25 +1,32 @@
 // The top clients by requests and by connections across all instances, and those that are blocked or
 // locked out, with controls to block and unblock them.
 
-import { act, choice, input, label, openDialog } from "./actions.js";
-import { Table, button, byId, count, number, setText, span, time, whose } from "./page.js";
+import { InputError, act, choice, input, label, openDialog } from "./actions.js";
+import { Table, byId, count, listCell, number, setText, span, time, toggleButton, whose } from "./page.js";
 import { ask } from "./session.js";
 
 const FOR = [["10m", "10 minutes"], ["1h", "1 hour"], ["24h", "1 day"]];
+const ADDRESS = /^[0-9a-f]*[.:]/; // The client of a Unix socket, for example, has none.
+const IDLE = { requests_per_s: 0, failures_per_s: 0, connections: 0, blocked: null, locked_out: null };
+const IDLE_ROWS_MAX = 200;
+
+let shown = [];
 
 const isRefused = (client) => Boolean(client.blocked || client.locked_out);
+
+function describeBlock({ client, blocked }) {
+  if (!blocked) return [];
+  const { note, ...by } = blocked.changed.by;
+  return [blocked.network !== client && `as part of ${blocked.network}`, `until ${time(blocked.until)}`,
+    whose(by) && `by ${whose(by)}`, note && `reason: ${note}`].filter(Boolean);
+}
 
 const clients = new Table("Clients", [
   { title: "Client", className: "name", show: (each) => each.client },
   { title: "Requests/s", number: true, show: (each) => number(each.requests_per_s) },
   { title: "Errors/s", number: true, show: (each) => number(each.failures_per_s) },
   { title: "Connections", number: true, show: (each) => count(each.connections) },
-  {
-    title: "Blocked",
-    className: "reason",
-    show: (each) => (each.blocked
-      ? `until ${time(each.blocked.until)} ${whose(each.blocked.changed.by)}` : "–"),
-  },
+  { title: "Blocked", className: "reason", fill: listCell(describeBlock) },
   {
     title: "Locked out",
     className: "reason",
@@ -30,12 +37,11 @@ const clients = new Table("Clients", [
     title: "",
     className: "acts needs-write",
     fill(cell, client) {
-      const block = button("", "", () => (isRefused(client()) ? letIn(client().client) : keepOut(client().client)));
-      cell.append(block);
+      const toggle = toggleButton(() => (isRefused(client()) ? unblock(client()) : block(client().client)));
+      cell.append(toggle.element);
       return (each) => {
-        const text = isRefused(each) ? "Unblock" : "Block";
-        setText(block, text);
-        block.setAttribute("aria-label", `${text} ${each.client}`);
+        toggle.element.hidden = !ADDRESS.test(each.client);
+        toggle.show(isRefused(each) ? "Unblock" : "Block", each.client);
       };
     },
   },
@@ -43,32 +49,64 @@ const clients = new Table("Clients", [
 
 export function placeClients() {
   byId("clients").append(clients.element);
+  byId("block-any").addEventListener("click", () => block(""));
 }
 
 export async function followClients() {
   const { clients: found, unreachable } = await ask("/v1/clients");
-  clients.update(found, (each) => (isRefused(each) ? "out" : ""));
+  shown = inSteadyOrder(found, clients.body.matches(":hover, :focus-within"));
+  clients.update(shown, (each) => (isRefused(each) ? "out" : ""));
   setText(byId("clients-trouble"), unreachable.length ? `Unreachable members are not included: ${unreachable.join(", ")}` : "");
+}
+
+// A client overtakes only those with less than half of its load. While the operator aims at a row, none moves.
+function inSteadyOrder(found, isAiming) {
+  const current = new Map(found.map((each) => [each.client, each]));
+  const known = new Set(shown.map((each) => each.client));
+  const staying = shown.filter((each, at) => current.has(each.client) || (isAiming && at < IDLE_ROWS_MAX));
+  const rows = [...staying.map(({ client }) => current.get(client) ?? { client, ...IDLE }),
+    ...found.filter((each) => !known.has(each.client))];
+  if (isAiming) return rows;
+  const load = (each) => each.requests_per_s + each.connections;
+  const ordered = [];
+  for (const row of rows) {
+    ordered.splice(ordered.findLastIndex((above) => load(row) <= 2 * load(above) + 2) + 1, 0, row);
+  }
+  return ordered;
 }
 
 function pathOf(client) {
   return `/v1/clients/${encodeURIComponent(client)}/block`;
 }
 
-function letIn(client) {
-  return act(`${client} is unblocked.`, [pathOf(client), "DELETE"]);
+function unblock({ client, blocked, locked_out: lockedOut }) {
+  const network = blocked?.network ?? client;
+  const action = { method: "DELETE", path: pathOf(network), done: `${network} is unblocked.` };
+  if (network === client) return act(action);
+  return openDialog({
+    title: `Unblock ${network}?`,
+    intro: `${client} is blocked as part of this network. All of its addresses get access again.`
+      + (lockedOut ? " The client's lockout stays until you unblock the client itself." : ""),
+    verb: "Unblock the network",
+    submit: () => action,
+  });
 }
 
-function keepOut(client) {
+// Without a `client`, the operator types one.
+function block(client) {
+  const address = input("text", client, { required: true, placeholder: "203.0.113.7 or 203.0.113.0/24", autocomplete: "off" });
   const lasts = choice(FOR, "1h");
   const note = input("text", "", { placeholder: "Reason (optional)" });
   openDialog({
-    title: `Block ${client}?`,
+    title: `Block ${client ? `${client}?` : "an address or network"}`,
     intro: "All instances abort this client's in-flight requests and return 403 for new ones.",
-    fields: [label("Duration", lasts), label("Note", note)],
+    fields: [...client ? [] : [label("Address or network", address)], label("Duration", lasts), label("Note", note)],
     verb: "Block",
     className: "danger",
-    submit: () => [`${pathOf(client)}?${new URLSearchParams({ for: lasts.value, note: note.value })}`, "PUT"],
-    done: () => ({ text: `${client} is blocked.`, undo: [pathOf(client), "DELETE"] }),
+    submit() {
+      const target = address.value.trim();
+      if (!/\w/.test(target)) throw new InputError("Enter an IP address or a network, such as 203.0.113.0/24");
+      return { method: "PUT", path: pathOf(target), query: { for: lasts.value, note: note.value }, done: `${target} is blocked.` };
+    },
   });
 }

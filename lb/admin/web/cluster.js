@@ -43,7 +43,7 @@ const members = new Table("Members", [
       cell.append(lead);
       return (each) => {
         lead.hidden = each.name === cluster.leader || each.role !== "voter" || each.live === false
-          || !isHealthy(cluster);
+          || !isHealthy(cluster) || isOutdated();
         lead.setAttribute("aria-label", `Make ${each.name} the leader`);
       };
     },
@@ -60,10 +60,14 @@ function heldBy({ holders, unknown }) {
   return [holders.join(" and ") || "no holder", holders.length === 1 ? "good" : "bad", note];
 }
 
+const isOutdated = () => document.body.classList.contains("outdated");
+
 function role(member) {
   const summary = summaries[member.name];
-  const why = summary && !summary.error && !summary.ready ? `not ready: ${summary.not_ready_reason}` : summary?.error ?? "";
+  const why = summary && !summary.ready ? `not ready: ${summary.not_ready_reason}` : "";
+  if (isOutdated()) return ["unknown", "faint", ""];
   if (member.live === false) return [member.role, "bad", "not responding"];
+  if (summary?.error) return [member.role, "bad", summary.error];
   if (member.name === cluster.leader) return ["leader", why ? "warn" : "good", why];
   return [member.role, why ? "warn" : "faint", why];
 }
@@ -90,6 +94,11 @@ export function drawCluster(next) {
   document.body.classList.toggle("single", isSingle(cluster));
   setText(byId("cluster-facts"), isSingle(cluster) ? "" : `leader ${cluster.leader || "none"}, term ${cluster.term}, `
     + `revision ${cluster.revision}, committed ${cluster.commit}, applied ${cluster.applied}`);
+  if (isOutdated()) {
+    setText(byId("cluster-state"), "The state of the cluster is unknown");
+    byId("cluster-state").className = "faint";
+    setText(byId("cluster-facts"), "");
+  }
   members.update(cluster.members, (each) => (each.live === false ? "out" : ""));
   const addresses = cluster.virtual_addresses ?? [];
   byId("virtual-addresses-section").hidden = !addresses.length;
@@ -172,7 +181,11 @@ function transfer(to) {
     title: `Transfer leadership to ${to}?`,
     intro: "Changes pause briefly during the transfer. Traffic is not affected.",
     verb: "Make leader",
-    submit: () => ["/v1/cluster/transfer-leader", "POST", { to }],
-    done: (response) => ({ text: `${response.leader} is now the leader.` }),
+    submit: () => ({
+      method: "POST",
+      path: "/v1/cluster/transfer-leader",
+      body: { to },
+      done: (response) => `${response.leader} is now the leader.`,
+    }),
   });
 }

@@ -71,8 +71,7 @@ function confirmPromote({ upstream, id }) {
     title: `Promote the deploy of ${upstream}?`,
     intro: "All clients move to the new version and the old backends drain, without further comparison.",
     verb: "Promote now",
-    submit: () => [`${pathOf(upstream)}/promote`, "POST", { id }],
-    done: () => ({ text: `The deploy of ${upstream} is promoted.` }),
+    submit: () => ({ method: "POST", path: `${pathOf(upstream)}/promote`, body: { id }, done: `The deploy of ${upstream} is promoted.` }),
   });
 }
 
@@ -82,7 +81,6 @@ function confirmAbort({ upstream, id }) {
     intro: "All clients return to the old version, and the new backends drain.",
     verb: "Abort now",
     className: "danger",
-    submit: () => [`${pathOf(upstream)}/abort`, "POST", { id }],
-    done: () => ({ text: `The deploy of ${upstream} is aborted.` }),
+    submit: () => ({ method: "POST", path: `${pathOf(upstream)}/abort`, body: { id }, done: `The deploy of ${upstream} is aborted.` }),
   });
 }

@@ -81,13 +81,16 @@ function addHost() {
     intro: "All instances serve the name with the site's routes and plugins.",
     fields: [label("Name", name), label("Site", site)],
     verb: "Add",
-    submit: () => [`/v1/sites/${encodeURIComponent(site.value)}/hosts`, "PATCH", { add: [name.value.trim()] }],
-    // There is no undo, because the site may have had the name before.
-    done() {
-      byId("host-find").value = name.value.trim().replace(/\.$/, "");
-      byId("host-state").value = "";
-      askedAt = -Infinity;
-      return { text: `${name.value.trim()} is a name of site ${site.value}.` };
-    },
+    submit: () => ({
+      method: "PATCH",
+      path: `/v1/sites/${encodeURIComponent(site.value)}/hosts`,
+      body: { add: [name.value.trim()] },
+      done() {
+        byId("host-find").value = name.value.trim().replace(/\.$/, "");
+        byId("host-state").value = "";
+        askedAt = -Infinity;
+        return `${name.value.trim()} is a name of site ${site.value}.`;
+      },
+    }),
   });
 }

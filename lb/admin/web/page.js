@@ -32,8 +32,37 @@ export function setMessage(element, text) {
 export function button(text, className, act) {
   const made = make("button", className, text);
   made.type = "button";
-  made.addEventListener("click", act);
+  made.addEventListener("click", (event) => event.detail > 1 || act()); // A double click counts once.
   return made;
+}
+
+const SETTLE_MS = 700;
+
+// A button whose meaning changes, as from Drain to Enable. It ignores clicks while it acts, and just after a
+// change, because those were meant for its old meaning. The attribute `disabled` would take its focus away.
+export function toggleButton(act) {
+  let holds = 0;
+  const hold = (change) => {
+    holds += change;
+    element.setAttribute("aria-disabled", holds > 0);
+  };
+  const element = button("", "toggle", async () => {
+    if (holds) return;
+    hold(1);
+    await act();
+    hold(-1);
+  });
+  return {
+    element,
+    show(text, subject) {
+      if (element.textContent && element.textContent !== text) {
+        hold(1);
+        setTimeout(() => hold(-1), SETTLE_MS);
+      }
+      setText(element, text);
+      element.setAttribute("aria-label", `${text} ${subject}`);
+    },
+  };
 }
 
 // A table that reuses its row elements across updates, which preserves clicks and keyboard focus.
@@ -76,11 +105,15 @@ export class Table {
     const shown = this.isHealthy ? firstOf(items, ROWS_MAX, this.isHealthy) : items;
     this.rest.hidden = shown.length === items.length;
     setText(this.rest, `Showing ${count(shown.length)} of ${count(items.length)} rows, with problems first.`);
-    const seen = new Set();
+    const keys = new Set(shown.map(this.keyOf));
+    for (const [key, row] of this.rows) { // Remove rows first: moving the others past them would drop the focus.
+      if (keys.has(key)) continue;
+      row.element.remove();
+      this.rows.delete(key);
+    }
     let next = this.body.firstElementChild;
     for (const item of shown) {
       const key = this.keyOf(item);
-      seen.add(key);
       const row = this.rows.get(key) ?? this.add(key);
       row.item = item;
       row.element.className = toneOf(item);
@@ -88,11 +121,6 @@ export class Table {
       for (const cell of row.optional) cell.classList.toggle("blank", cell.textContent === "–");
       if (row.element === next) next = next.nextElementSibling;
       else this.body.insertBefore(row.element, next);
-    }
-    for (const [key, row] of this.rows) {
-      if (seen.has(key)) continue;
-      row.element.remove();
-      this.rows.delete(key);
     }
     this.none.hidden = this.rows.size > 0 || !this.none.textContent;
   }
@@ -175,6 +203,7 @@ export function facts(id, values) {
   if (list.dataset.names !== names) {
     list.dataset.names = names;
     list.replaceChildren(...wanted.map(([name]) => make("div", "", make("dt", "", name), make("dd"))));
+    wanted.forEach(([name], i) => { list.children[i].dataset.name = name; });
   }
   wanted.forEach(([, value], i) => setText(list.children[i].lastElementChild, String(value)));
 }

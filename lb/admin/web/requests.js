@@ -1,6 +1,6 @@
 // The requests view: failed and slow requests, lookup of a recent request, and routing tests.
 
-import { inWords, showDialog } from "./actions.js";
+import { choice, inWords, showDialog } from "./actions.js";
 import { selectedInstance } from "./instances.js";
 import { Table, ago, button, byId, facts, make, millis, setText, time, wordCell } from "./page.js";
 import { ask } from "./session.js";
@@ -80,10 +80,21 @@ export function placeRequests() {
     event.preventDefault();
     const text = byId("asked").value.trim();
     const [method, url] = text.split(/\s+/);
+    const listener = byId("asked-listener").value || undefined;
     await fetchAndShow(text, url || text.includes("/")
-      ? ["/v1/explain", "POST", url ? { method, url } : { method: "GET", url: text }]
+      ? ["/v1/explain", "POST", { method: url ? method : "GET", url: url ?? text, listener }]
       : [`/v1/requests/${encodeURIComponent(text)}`]);
   });
+}
+
+export function drawListenerChoice(listeners) {
+  const select = byId("asked-listener");
+  const names = listeners.map((each) => each.name);
+  if (select.dataset.names === names.join()) return; // Replacing the options would close an open menu.
+  select.dataset.names = names.join();
+  select.hidden = names.length < 2;
+  select.replaceChildren(...choice([["", "Listener of the URL"], ...names.map((name) => [name, name])]).children);
+  select.value = "";
 }
 
 function isDue(table) {
@@ -128,7 +139,7 @@ async function fetchAndShow(title, request) {
   try {
     show(title, await ask(...request));
   } catch (error) {
-    setText(byId("asked-trouble"), inWords(error));
+    setText(byId("asked-trouble"), inWords(error).replace("with --listener", "in the list"));
   }
 }
 

@@ -6,7 +6,6 @@ import { byId, setText } from "./page.js";
 
 const GIVE_UP_MS = 10000;
 const KEY = "lb-session-key";
-const SIGNED_IN = "lb-signed-in"; // Records only that a session exists, to offer sign-out.
 
 export class NoTokenError extends Error {}
 
@@ -18,8 +17,8 @@ export class Refusal extends Error {
   }
 }
 
-export async function ask(path, method = "GET", body = undefined, headers = {}) {
-  const options = { method, headers: { ...headers }, signal: AbortSignal.timeout(GIVE_UP_MS) };
+export async function ask(path, method = "GET", body = undefined, headers = {}, timeoutMs = GIVE_UP_MS) {
+  const options = { method, headers: { ...headers }, signal: AbortSignal.timeout(timeoutMs) };
   if (sessionKey()) options.headers["X-Session-Key"] = sessionKey();
   if (body !== undefined) {
     options.headers["Content-Type"] = "application/json";
@@ -42,6 +41,7 @@ export async function learnRole() {
   const { name, role } = await ask("/v1/session");
   document.body.dataset.role = role;
   setText(byId("who"), name ? `${name} (${role})` : "");
+  byId("sign-out").hidden = !sessionKey();
   return role;
 }
 
@@ -53,8 +53,10 @@ function showForm(shown) {
 export function askForToken(why) {
   if (!byId("session").hidden) return;
   showForm(true);
-  if (sessionStorage.getItem(SIGNED_IN)) setText(byId("session-trouble"), why);
-  sessionStorage.removeItem(SIGNED_IN);
+  for (const dialog of document.querySelectorAll("dialog")) dialog.close(); // It would cover the form.
+  if (document.body.dataset.role) setText(byId("session-trouble"), `The session has ended: ${why}`);
+  delete document.body.dataset.role;
+  setText(byId("who"), "");
   byId("token").focus();
 }
 
@@ -66,7 +68,6 @@ async function signIn(credentials) {
     setText(byId("session-trouble"), error.message);
     return false;
   }
-  sessionStorage.setItem(SIGNED_IN, "yes");
   delete document.body.dataset.role;
   setText(byId("session-trouble"), "");
   showForm(false);
@@ -83,7 +84,6 @@ export async function useLoginLink() {
 }
 
 export function listenForToken(signedIn) {
-  if (sessionStorage.getItem(SIGNED_IN)) byId("sign-out").hidden = false;
   byId("session").addEventListener("submit", async (event) => {
     event.preventDefault();
     const token = byId("token").value;
@@ -91,7 +91,6 @@ export function listenForToken(signedIn) {
     if (await signIn({ token })) signedIn();
   });
   byId("sign-out").addEventListener("click", async () => {
-    sessionStorage.removeItem(SIGNED_IN);
     await ask("/v1/session", "DELETE").catch(() => null);
     localStorage.removeItem(KEY);
     location.reload();

@@ -12,6 +12,7 @@ import { FAILING, shareOf } from "./traffic.js";
 import { panelsIn } from "./upstreams.js";
 
 const ROWS = 25; // Few enough to leave the sections below within reach.
+const SUMMARY_ROWS = 10;
 const ROWS_MORE = 250;
 const ROWS_ON_SCREEN = 8; // With more sites, buttons lead to those sections.
 const SECTIONS_BELOW = ["certificates", "hosts"];
@@ -36,23 +37,27 @@ const TRAFFIC = [
   { title: "p99", number: true, show: (each) => millis(each.p99_ms) },
 ];
 
+const SITE = {
+  title: "Site",
+  className: "name",
+  fill: withAlarm(partsOf, (cell) => {
+    const link = make("a");
+    const badge = make("span", "badge warn", "maintenance");
+    const hosts = make("small", "faint");
+    cell.append(link, " ", badge, hosts);
+    return (each) => {
+      setText(link, each.name);
+      link.href = `#sites/${encodeURIComponent(each.name)}`;
+      badge.hidden = !each.in_maintenance;
+      setText(hosts, abridge([...hostsOf(each), ...each.redirect_from, ...(each.runtime_hosts.length ? ["customer domains"] : [])]));
+    };
+  }),
+};
+
+const summary = new Table("Traffic of the sites", [SITE, ...TRAFFIC], (each) => each.name);
+
 const sites = new Table("Sites", [
-  {
-    title: "Site",
-    className: "name",
-    fill: withAlarm(partsOf, (cell) => {
-      const link = make("a");
-      const badge = make("span", "badge warn", "maintenance");
-      const hosts = make("small", "faint");
-      cell.append(link, " ", badge, hosts);
-      return (each) => {
-        setText(link, each.name);
-        link.href = `#sites/${encodeURIComponent(each.name)}`;
-        badge.hidden = !each.in_maintenance;
-        setText(hosts, abridge([...hostsOf(each), ...each.redirect_from, ...(each.runtime_hosts.length ? ["customer domains"] : [])]));
-      };
-    }),
-  },
+  SITE,
   { title: "Certificate", className: "reason", fill: wordCell(siteCertificate) },
   { title: "Backends", className: "reason", fill: wordCell(siteBackends) },
   { title: "Protection", className: "list whole", fill: listCell((each) => each.protection, "none") },
@@ -147,6 +152,7 @@ function cacheHits(route) {
 
 export function placeSites(look) {
   byId("sites").append(sites.element);
+  byId("site-summary").append(summary.element);
   byId("site-routes").append(routes.element);
   byId("certificates").append(certificates.element);
   for (const name of SECTIONS_BELOW) {
@@ -190,6 +196,14 @@ export async function followSites() {
     return;
   }
   undrawn = page;
+}
+
+// The overview lists the first sites.
+export async function followSiteSummary() {
+  const page = await ask(`/v1/overview/sites?${new URLSearchParams({ limit: SUMMARY_ROWS, instance: selectedInstance() })}`);
+  byId("site-summary-section").hidden = !page.total;
+  summary.update(page.sites);
+  drawMore("site-summary", page.sites.length, page.total, "sites");
 }
 
 export function drawSitesView(allCertificates) {
@@ -245,7 +259,7 @@ function drawCertificates(all) {
   drawMore("certificates", drawn.length, matching.length);
 }
 
-function drawMore(kind, drawn, matching) {
+function drawMore(kind, drawn, matching, noun = kind) {
   byId(`${kind}-more-line`).hidden = drawn >= matching;
-  setText(byId(`${kind}-more-text`), `Showing ${count(drawn)} of ${count(matching)} ${kind}, with problems first.`);
+  setText(byId(`${kind}-more-text`), `Showing ${count(drawn)} of ${count(matching)} ${noun}, with problems first.`);
 }

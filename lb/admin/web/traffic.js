@@ -1,6 +1,5 @@
-// The traffic view: summary tiles, the last hour, listeners, routes, splits and the cache.
+// The traffic view: summary tiles, the last hour, listeners, routes and the cache.
 
-import { act, choice, input, label, openDialog } from "./actions.js";
 import { outageOf, withAlarm } from "./alarms.js";
 import { Chart, sparkline } from "./charts.js";
 import { selectedInstance } from "./instances.js";
@@ -9,6 +8,7 @@ import {
   sumOf, wordCell,
 } from "./page.js";
 import { ask } from "./session.js";
+import { splitRoute } from "./splits.js";
 import { isInOrder, toneOf } from "./upstreams.js";
 
 const HISTORY_EVERY_MS = 10000;
@@ -23,6 +23,7 @@ const charts = [
     ({ name, tone: `of-${name}`, of: (point) => point[`${name}_ms`] })), millis),
 ];
 let points = [];
+let interval = 10; // The usual number of seconds between points.
 let askedAt = -Infinity;
 let historyOf = ""; // The instance selection that `points` belong to.
 let upstreamNames = [];
@@ -99,7 +100,7 @@ const routes = new Table("Routes", [
     title: "",
     className: "acts needs-write",
     fill(cell, route) {
-      const split = button("Split", "", () => splitRoute(route().name));
+      const split = button("Split", "", () => splitRoute(route(), upstreamNames));
       cell.append(split);
       return (each) => {
         split.hidden = !each.name || !each.to.length;
@@ -193,15 +194,13 @@ function drawTiles({ traffic, upstreams }) {
   // The summary of failures in the alarm list uses the same counts.
   const share = traffic.recent_requests ? (100 * traffic.recent_errors) / traffic.recent_requests : 0;
   const tone = usable === all ? "good" : usable ? "warn" : "bad";
-  tile("Requests per second", number(total), "", points.map(sumOf));
-  tile("Errors", `${share < 10 ? number(share) : share.toFixed(0)} %`, share ? "bad" : "",
-    points.map((each) => each["5xx"]));
+  tile("Requests per second", number(total), "", sumOf);
+  tile("Errors", `${share < 10 ? number(share) : share.toFixed(0)} %`, share ? "bad" : "", (each) => each["5xx"]);
   const [half, most] = [millis(traffic.p50_ms), millis(traffic.p99_ms)];
   const [, unit] = most.split(" ");
-  tile("Latency p50 / p99", `${half.replace(` ${unit}`, "")} / ${most}`, "",
-    points.map((each) => each.p99_ms));
-  tile("Connections", count(traffic.connections), "", points.map((each) => each.connections));
-  tile("Sent per second", formatBytes(traffic.bytes_out), "", points.map((each) => each.bytes_out));
+  tile("Latency p50 / p99", `${half.replace(` ${unit}`, "")} / ${most}`, "", (each) => each.p99_ms);
+  tile("Connections", count(traffic.connections), "", (each) => each.connections);
+  tile("Sent per second", formatBytes(traffic.bytes_out), "", (each) => each.bytes_out);
   tile("Usable backends", `${count(usable)} of ${count(all)}`, tone === "good" ? "" : tone, null);
   usableBar ??= bar();
   usableBar.className = `share ${tone}`;
@@ -214,17 +213,18 @@ function bar() {
   return made;
 }
 
-function tile(name, text, tone, values) {
+// `valueOf` returns the value of a point for the tile's sparkline.
+function tile(name, text, tone, valueOf) {
   let made = tiles.get(name);
   if (!made) {
-    made = { value: make("div", "value"), line: values ? sparkline() : null };
+    made = { value: make("div", "value"), line: valueOf ? sparkline() : null };
     byId("tiles").append(make("li", "", make("div", "label", name), made.value,
       made.line ? made.line.element : ""));
     tiles.set(name, made);
   }
   setText(made.value, text);
   made.value.className = `value ${tone}`;
-  made.line?.draw(values);
+  made.line?.draw(points, interval, valueOf);
 }
 
 // History of the last hour, which each instance stores
@@ -240,53 +240,10 @@ export async function followHistory() {
   historyOf = instance;
   const { columns, points: table, interval_s: seconds, missing_until: missing, unresponsive } = history;
   points = table.map((row) => Object.fromEntries(columns.map((column, i) => [column, row[i]])));
+  points = points.filter(({ at }) => at > points.at(-1).at - 3600);
+  interval = seconds;
   for (const chart of charts) {
-    chart.draw(points, seconds, changes);
-    chart.markMissing(missing, unresponsive, seconds);
+    chart.draw(points, seconds, changes.filter(({ kind }) => kind !== "lockout"));
+    chart.markMissing(missing, unresponsive);
   }
-}
-
-// Splits
-
-async function splitRoute(route) {
-  const { splits } = await ask("/v1/splits");
-  const present = splits.find((each) => each.route === route);
-  const shares = present?.shares ?? {};
-  const lines = make("div", "shares");
-  const inputs = new Map();
-  const addLine = (name, share) => {
-    const value = input("number", share, { min: 0, max: 100, step: "any", required: true });
-    inputs.set(name, value);
-    lines.append(label(name, value));
-  };
-  for (const [name, share] of Object.entries(shares)) addLine(name, parseFloat(share));
-  const more = choice([["", "add an upstream…"], ...upstreamNames.map((name) => [name, name])], "");
-  more.addEventListener("change", () => {
-    if (more.value && !inputs.has(more.value)) addLine(more.value, inputs.size ? 0 : 100);
-    more.value = "";
-  });
-  const path = `/v1/splits/${encodeURIComponent(route)}`;
-  const fields = [lines, label("Add upstream", more)];
-  if (present?.source === "api") {
-    fields.push(button("Reset to the config file", "link", () => {
-      dialog.close();
-      act(`${route} uses the split in the config file again.`, [path, "DELETE"], [path, "PUT", { shares }]);
-    }));
-  }
-  const dialog = openDialog({
-    title: `Split traffic for ${route}`,
-    intro: "Enter a percentage for each upstream. The split applies to all instances, and clients stay on their current upstream where possible.",
-    fields,
-    verb: "Apply split",
-    submit() {
-      const wanted = [...inputs].filter(([, value]) => Number(value.value) > 0);
-      const sum = wanted.reduce((all, [, value]) => all + Number(value.value), 0);
-      if (Math.abs(sum - 100) > 0.001) return `The percentages must add up to 100 %, but they add up to ${sum} %.`;
-      return [path, "PUT", { shares: Object.fromEntries(wanted.map(([name, value]) => [name, `${Number(value.value)}%`])) }];
-    },
-    done: () => ({
-      text: `The traffic split for ${route} was updated.`,
-      undo: present?.source === "api" ? [path, "PUT", { shares }] : [path, "DELETE"],
-    }),
-  });
 }

@@ -1,18 +1,15 @@
-// The upstreams view: upstreams, their backends, and the actions on them.
+// The upstreams view: upstreams and their backends.
 
-import { act, choice, input, label, openDialog } from "./actions.js";
 import { alarmBadge, outageOf, toneWith, withAlarm, worstAlarm } from "./alarms.js";
+import { addBackend, editBackend, toggleDrain } from "./backend_actions.js";
 import {
-  STATUS_CLASSES, Table, ago, button, byId, count, facts, firstOf, make, millis, nameCell, number, setText, span, sumOf,
-  time, whose, wordCell,
+  STATUS_CLASSES, Table, button, byId, count, firstOf, make, millis, nameCell, number, setText, span, sumOf, time,
+  toggleButton, wordCell,
 } from "./page.js";
-import { ask } from "./session.js";
 
 const ROWS = 400;
 const ROWS_MORE = 2000;
 const PANELS = 50; // Rendering thousands of upstreams would freeze the page for seconds.
-const FOR = [["", "until changed"], ["10m", "for 10 minutes"], ["30m", "for 30 minutes"],
-  ["2h", "for 2 hours"], ["24h", "for 1 day"]];
 
 const drawPanels = panelsIn(byId("upstream-panels"));
 let rows = ROWS;
@@ -54,13 +51,16 @@ export function panelsIn(home) {
   };
 }
 
-export function drawUpstreams(upstreams) {
+// `only` is the upstream in the URL, if any.
+export function drawUpstreams(upstreams, only) {
   const searched = Boolean(byId("find").value.trim());
   const drawn = firstOf(searched ? upstreams.filter((each) => each.matching) : upstreams, panelsMax, isInOrder);
   drawPanels(drawn);
   const shown = drawn.reduce((sum, each) => sum + each.backends.length, 0);
   const found = upstreams.reduce((sum, each) => sum + each.matching, 0);
-  byId("upstreams-none").hidden = upstreams.length > 0;
+  byId("upstreams-none").hidden = upstreams.length > 0 || Boolean(only);
+  byId("upstreams-missing").hidden = drawn.length > 0 || !byId("upstreams-none").hidden;
+  setText(byId("upstreams-missing"), upstreams.length ? "No match. No backend has this in its name or address." : `No such upstream: ${only}`);
   byId("more-line").hidden = shown >= found;
   setText(byId("more-text"), `Showing ${count(shown)} of ${count(found)} backends, with problems first.`);
 }
@@ -187,13 +187,11 @@ function columnsOf(upstream) {
       title: "",
       className: "acts needs-write",
       fill(cell, backend) {
-        const quick = button("", "", () => turn(upstream(), backend()));
-        const edit = button("Edit", "", () => editBackend(upstream(), backend));
-        cell.append(quick, edit);
+        const toggle = toggleButton(() => toggleDrain(upstream().name, backend()));
+        const edit = button("Edit", "", () => editBackend(upstream().name, backend));
+        cell.append(toggle.element, edit);
         return (each) => {
-          const text = each.state === "active" ? "Drain" : "Enable";
-          setText(quick, text);
-          quick.setAttribute("aria-label", `${text} ${each.key}`);
+          toggle.show(each.state === "active" ? "Drain" : "Enable", each.key);
           edit.setAttribute("aria-label", `Edit ${each.key}`);
         };
       },
@@ -266,118 +264,4 @@ function health(backend) {
   if (backend.role) return [backend.role, backend.reason ? "warn" : backend.role === "primary" ? "good" : "faint", why];
   const tone = { healthy: "good", checking: "warn", unhealthy: "bad" }[backend.health] ?? "faint";
   return [backend.health, tone === "good" && backend.reason ? "warn" : tone, why];
-}
-
-// Actions
-
-function pathOf(upstream, key) {
-  return `/v1/upstreams/${encodeURIComponent(upstream)}/backends/${encodeURIComponent(key)}`;
-}
-
-function condition(backend) {
-  return backend.revision ? { "If-Match": `"${backend.revision}"` } : {};
-}
-
-function turn(upstream, backend) {
-  const path = pathOf(upstream.name, backend.key);
-  const state = backend.state === "active" ? "draining" : "active";
-  const done = state === "draining"
-    ? `${backend.key} is draining and receives no new requests.` : `${backend.key} is active again.`;
-  return act(done, [path, "PATCH", { state }, condition(backend)],
-    [path, "PATCH", { state: backend.state }]);
-}
-
-function editBackend(upstream, latest) {
-  let backend = latest();
-  let refused = false; // After a conflict is reported, a retry applies to the current state.
-  const path = pathOf(upstream.name, backend.key);
-  const weight = input("number", backend.weight, { min: 0, max: 1000, required: true });
-  const states = [["active", "active: receives requests"], ["draining", "draining: no new requests"]];
-  if (backend.state === "disabled") states.push(["disabled", "disabled: no requests"]); // Only the API sets it.
-  const state = choice(states, backend.state);
-  const lasts = choice(FOR, "");
-  const note = input("text", "", { placeholder: "Reason (optional)" });
-  const known = make("dl", "facts");
-  facts(known, { address: backend.address, "set by": backend.source });
-  ask(`${path}?view=cluster`).then((all) => facts(known, {
-    address: all.address,
-    "set by": all.source,
-    changed: all.changed && `${ago(all.changed.at)} by ${whose(all.changed.by) || "a local user"}`,
-    "last check": all.last_check && `${all.last_check.reason}, ${millis(all.last_check.duration_ms)}`,
-    ...Object.fromEntries(Object.entries(all.members ?? {}).map(([name, seen]) =>
-      [`seen by ${name}`, seen.error ?? `${seen.role ?? seen.health}, ${seen.in_flight} in flight`])),
-  })).catch(() => null); // The form also works without this data.
-  const dialog = openDialog({
-    title: `${backend.key} in ${upstream.name}`,
-    fields: [
-      known, label("Weight", weight, "Relative share of new requests, from 0 to 1000."),
-      label("State", state), label("Duration", lasts), label("Note", note),
-      button("Remove this backend", "danger link", () => {
-        dialog.close();
-        removeBackend(upstream, backend);
-      }),
-    ],
-    verb: "Save",
-    submit(force) {
-      if (refused) backend = latest();
-      refused = true;
-      const changes = {};
-      if (Number(weight.value) !== backend.weight) changes.weight = Number(weight.value);
-      if (state.value !== backend.state) changes.state = state.value;
-      if (!Object.keys(changes).length) return "There are no changes to save.";
-      const query = new URLSearchParams();
-      if (lasts.value) query.set("for", lasts.value);
-      if (note.value) query.set("note", note.value);
-      if (force) query.set("force", "true");
-      return [`${path}?${query}`, "PATCH", changes, condition(backend)];
-    },
-    done: () => ({
-      text: `${backend.key}: weight ${weight.value}, ${state.value}.`,
-      undo: [path, "PATCH", { weight: backend.weight, state: backend.state }],
-    }),
-  });
-}
-
-function removeBackend(upstream, backend) {
-  const path = pathOf(upstream.name, backend.key);
-  const { address, weight, state, backup } = backend;
-  const previous = { address, weight, state, backup };
-  ask(path).then((all) => Object.assign(previous, { labels: all.labels })).catch(() => null);
-  openDialog({
-    title: `Remove ${backend.key}?`,
-    intro: "The backend is removed from the upstream on all instances. Its in-flight requests are allowed to finish.",
-    typed: backend.key,
-    verb: "Remove",
-    className: "danger",
-    submit: (force) => [`${path}${force ? "?force=true" : ""}`, "DELETE", undefined, condition(backend)],
-    done: () => ({
-      text: `${backend.key} was removed.`,
-      undo: backend.ttl ? null : [path, "PUT", previous],
-    }),
-  });
-}
-
-function addBackend(upstream) {
-  const address = input("text", "", { required: true, placeholder: "10.0.0.5:80" });
-  const name = input("text", "", { placeholder: "Defaults to the address" });
-  const weight = input("number", 1, { min: 0, max: 1000, required: true });
-  const backup = input("checkbox", false);
-  const note = input("text", "");
-  const path = () => pathOf(upstream, name.value.trim() || address.value.trim());
-  openDialog({
-    title: `Add a backend to ${upstream}`,
-    fields: [label("Address", address, "host:port, https://host:port or unix:/path"), label("Name", name),
-      label("Weight", weight), label("Backup: used only when no primary backend is available", backup), label("Note", note)],
-    verb: "Add",
-    submit: () => [
-      `${path()}?${new URLSearchParams({ note: note.value })}`,
-      "PUT",
-      { address: address.value.trim(), weight: Number(weight.value), backup: backup.checked },
-      { "If-None-Match": "*" },
-    ],
-    done: () => ({
-      text: `${name.value || address.value} was added.`,
-      undo: [path(), "DELETE"],
-    }),
-  });
 }
