@@ -392,6 +392,11 @@ def decode_path(path: str) -> str:
     return remembered(_decode_path, path)
 
 
+def table_key(normal_path: str) -> str:
+    """Return the key under which a table has a normalised path, however its characters are escaped."""
+    return decode_path(normal_path) if "%" in normal_path else normal_path
+
+
 def _decode_path(path: str) -> str:
     charge(STEP_WORK // 4 + 5 * len(path))
     return percent_decode(path).decode(errors="replace")

@@ -4,14 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from lb.http.paths import decode_path
+from lb.http.paths import table_key
 from lb.http.reply import Reply
 from lb.plugin.message_state import RequestState, path_with_params_of, query_of
-
-
-def table_key(normal_path: str) -> str:
-    """Return the key under which a table has a normalised path, however its characters are escaped."""
-    return decode_path(normal_path) if "%" in normal_path else normal_path
 
 
 class Redirects:

@@ -19,7 +19,6 @@ from functools import partial
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from lb.config.files.log_files import site_log_files
 from lb.config.sections.listeners import ListenerLimits
 from lb.config.sections.plugin_sections import PluginEntry, iter_plugin_entries
 from lb.config.sections.schema import Config, Health, Listener, Route, Upstream
@@ -33,7 +32,7 @@ from lb.config.values.value_errors import quote_value
 from lb.errors import ClientError
 from lb.http.paths import decode_punctuation, normalise_aggressively, normalise_path
 from lb.http.routes.route_patterns import normalise_path_pattern
-from lb.model import TCP
+from lb.model import SITE_PLACEHOLDER, TCP
 from lb.telemetry.access_log_format import FIELDS, HEADER_FIELDS, TEMPLATE_FIELDS, Redaction, parse_template
 from lb.telemetry.json_template import DEFAULT_FIELDS
 from lb.telemetry.query_mask import PARAMETER_PREFIX, WHOLE_QUERY, QueryMask
@@ -235,7 +234,8 @@ def _check_site_logs(config: Config) -> Iterator[IneffectiveSetting]:
         hint = 'remove one of them; to log only the requests of sites, set output = "/dev/null"'
         yield no_effect_finding("access_log.site_output", 'while output is "off"', hint)
     others = {os.path.normpath(each) for each in (log.output, config.log.output)}
-    for site, file in site_log_files(config).items():
+    for site in config.site_names() if log.site_output else ():
+        file = str(log.site_output).replace(SITE_PLACEHOLDER, site)
         if os.path.normpath(file) in others:
             message = f"the log of site {quote_value(site)} would be {file}, which is already another log"
             yield IneffectiveSetting(("access_log", "site_output"), message, "rename the site or the file")

@@ -14,13 +14,12 @@ from itertools import chain
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from lb.builtin.redirect_map.hooks import table_key
 from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.source.toml_positions import Path
 from lb.errors import ClientError, error_reason
 from lb.fs.safe_open import ProtectedFiles, read_regular_file
-from lb.http.paths import normalise_path
+from lb.http.paths import normalise_path, table_key
 from lb.model import TABLE_DIGEST_KEY
 from lb.plugin.loader import source_digest
 from lb.support.text_files import NOT_UTF8, decode_lines, is_blank, is_garbled
