@@ -59,7 +59,11 @@ class ReloadBaseline(TypedDict):
 class ActiveConfig(ConfigSource):
     """The active config."""
 
-    config: Annotated[JsonDict, "The settings, with the keys of the config file and without secrets."]
+    config: Annotated[
+        JsonDict,
+        "The settings, with the keys of the config file and without secrets. With `baseline`, keys without a"
+        " value are omitted.",
+    ]
     state_directory: NotRequired[Annotated[str, "The instance's $STATE_DIRECTORY, or empty if it has none."]]
     baseline: NotRequired[ReloadBaseline]
     unapplied: NotRequired[list[UnappliedList]]

@@ -170,6 +170,9 @@ class ReadHandlers:
         """Get the active config."""
         baseline = await self._instance.reload_baseline() if query_flag(request, "baseline") else None
         status, config = self._instance.status(), self._instance.config
+        # `lb config diff` validates the dump, perhaps with another version's schema, which may not know a key
+        # that is not set.
+        dump = partial(config.model_dump_json, exclude_none=baseline is not None)
         data: api.ActiveConfig = {
             "generation": status.generation,
             "source": status.source,
@@ -177,7 +180,7 @@ class ReadHandlers:
             "state_directory": os.environ.get("STATE_DIRECTORY", ""),
             "unapplied": list(self._instance.backend_differences().unapplied),
             # Serialising takes a second with thousands of upstreams.
-            "config": cast(Any, orjson.Fragment(await run_in_thread(config.model_dump_json))),
+            "config": cast(Any, orjson.Fragment(await run_in_thread(dump))),
         }
         if baseline is None:
             return respond(data, ETag=f'"{status.generation}"')

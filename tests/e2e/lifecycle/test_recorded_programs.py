@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import compileall
+import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -102,3 +105,22 @@ def test_recorded_version_runs_in_a_mixed_cluster(group: MakeGroup, plain: str, 
 
     until(lambda: reported_by(three["a"]) == set("abc"), "the new version lists all requests")
     until(lambda: reported_by(three["b"]) == set("abc"), "the old version lists all requests")
+
+
+def test_recorded_command_finds_no_difference_in_this_versions_config(
+    daemon: Make, backends: list[Backend], shared_program: Path
+) -> None:
+    """A CI job keeps its own copy of `lb` while the instances are upgraded."""
+    one = daemon(config_of(backends))
+    one.start()
+    access = {"LB_ADMIN": f"127.0.0.1:{one.admin_port}", "LB_TOKEN": one.token}
+
+    result = subprocess.run(
+        [sys.executable, "-P", "-m", "lb.cli", "config", "diff", "-c", str(one.path)],
+        env={**os.environ, "PYTHONPATH": str(shared_program), **access},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert (result.returncode, result.stdout) == (0, ""), result.stderr
