@@ -166,7 +166,7 @@ def test_the_remedies_close_the_inner_directory(workdir: ConfigDir) -> None:
 
     text = f'{LISTENER}{inner}[route]\nshop = {{ host = "shop.test", {OUTER} }}\n'
     [error] = workdir.errors(text)
-    keys = re.search(r"with (.*) and (.*),", error.hint)
+    keys = re.search(r"with (.*?) and (.*?),", error.hint)
     fixed = GuardedSite(workdir, f'{text}closed = {{ host = "shop.test", {keys[1]}, {keys[2]} }}')
     assert fixed.request("/team/next/a").route.name == "closed"
 

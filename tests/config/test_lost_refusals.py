@@ -91,6 +91,40 @@ def test_a_route_with_its_own_destination_loads(workdir: ConfigDir) -> None:
     workdir.load(flat(WRITES, TUNED, "chat"))
 
 
+STATIC_SITE = SITE.replace('backends = "10.0.0.5:80"', 'files = "www"')
+DOTFILES = "path = '~/[.]', respond.status = 403"
+SCRIPTS = "path = '~[.]php$', respond.status = 403"
+
+
+@pytest.mark.parametrize(
+    ("guard", "keys", "path", "is_refused"),
+    [
+        (WRITES, "", "/assets/", False),
+        (DOTFILES, "", "/assets/", False),
+        (r"path = '~/\.(ht|git)', respond.status = 403", "", "/assets/", False),
+        (SCRIPTS, "", "/assets/", False),
+        (BACKUPS, "", "/assets/", True),
+        ('method = ["GET", "POST"], query.raw = "*", respond.status = 403', "", "/assets/", True),
+        (DOTFILES, 'allow_dotfiles = ".config"', "/assets/", True),
+        (DOTFILES, "", "/.well-known/", True),
+        ("path = '~/[.]|[.]bak$', respond.status = 403", "", "/assets/", True),
+        ("path = '~/[.]?secret', respond.status = 403", "", "/assets/", True),
+        (SCRIPTS, 'types.php = "text/plain"', "/assets/", True),
+        ("path = '~[.]bak$|[.]php$', respond.status = 403", "", "/assets/", True),
+    ],
+)
+def test_a_static_route_needs_no_refusal_of_what_it_never_serves(
+    workdir: ConfigDir, guard: str, keys: str, path: str, is_refused: bool
+) -> None:
+    workdir.write("", "www/index.html")
+    text = site(guard, f'path = "{path}", cache_control = "max-age=60"', f"{STATIC_SITE}{keys}\n")
+
+    if is_refused:
+        assert "switches off the 40" in workdir.messages(text)[0]
+    else:
+        workdir.load(text)
+
+
 def test_inherited_settings_do_not_count_as_tuning(workdir: ConfigDir) -> None:
     workdir.load(site(WRITES, 'path = "/api/"', f'{SITE}body_max = "1MiB"\nplugins = "compress"\n'))
 

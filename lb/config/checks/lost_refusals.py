@@ -34,6 +34,7 @@ from lb.config.checks.route_overlap import (
     paths_overlap,
     redirects_everything,
 )
+from lb.config.checks.static_refusals import serves_nothing_of
 from lb.config.sections.routes import Route, RouteHandling
 from lb.http.routes.pattern_prefixes import matches_all_from, may_match_from
 from lb.http.routes.route_patterns import normalise_path_pattern
@@ -47,7 +48,6 @@ _NOT_TUNING: Final = ("upstream", "files", "respond", "plugins", "client_auth")
 _TUNING_KEYS: Final = RouteHandling.model_fields.keys() - _NOT_TUNING
 _DEFAULTS: Final = RouteHandling()
 _ANCHORED: Final = re.compile(r"~(?:\(\?[a-zA-Z]+\))?\^(?!/?\(?\.[*+])")  # `^.*` anchors nothing.
-_PHP_NAMES: Final = re.compile(r"(?:\\\.|\[\.\])php\$?$")
 
 
 def find_lost_refusals(nesting: RouteNesting) -> Iterator[IneffectiveSetting]:
@@ -154,7 +154,7 @@ def _check_path(nesting: RouteNesting, refusals: _Refusals, inner: RoutePath) ->
     if _is_deliberate(nesting, inner):
         return None
     outer = nesting.enclosing(inner)
-    guards = refusals.switched_off(inner, outer)
+    guards = (each for each in refusals.switched_off(inner, outer) if not serves_nothing_of(inner, each))
     if nesting.keeps_destination(inner):
         key = _tuned_key(nesting, inner)
         problem = f"this route sets {key}, but also switches off"
@@ -193,8 +193,8 @@ def _find_unreachable_expressions(
             continue
         if route.respond is not None or route.internal or nesting.added_restriction(winner):
             continue
-        if not route.upstream_names() and (not route.files or _PHP_NAMES.search(guard.path or "")):
-            continue  # A route without backends serves no PHP files anyway.
+        if not (route.upstream_names() or route.files) or serves_nothing_of(winner, guard):
+            continue
         reported.add(winner.name)
         yield IneffectiveSetting(
             ("route", guard.name, "path"),

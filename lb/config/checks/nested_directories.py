@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator
 from functools import cache
 from pathlib import PurePath
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from lb.config.checks.ineffective import IneffectiveSetting
 from lb.config.checks.path_index import PathIndex, directory_of
@@ -139,5 +139,6 @@ def _error(outer: RoutePath, owner: RoutePath, check: str, url: str) -> Ineffect
     return IneffectiveSetting(
         ("route", outer.name, "files"),
         f"this directory contains the files of {owner.key_path}, so {closed} serves them without its {check}",
-        f"{remedy}, or move those files elsewhere",
+        f"{remedy}, or move those files elsewhere; if they are meant to be public here, give them a route:"
+        f" {{ path = {closed}, files = {json.dumps(outer.directory_for(unquote(url)))} }}",
     )

@@ -28,7 +28,7 @@ def common_start(pattern: str) -> str:
     if pattern[0] == "/":
         return pattern.rstrip("/") + "/"
     literal = _LITERAL_START.match(pattern)
-    return literal_text(literal[1]) if literal and not _has_alternatives(pattern) else ""
+    return literal_text(literal[1]) if literal and not has_alternatives(pattern) else ""
 
 
 def literal_text(expression: str) -> str:
@@ -81,7 +81,7 @@ def split_segments(expression: str) -> tuple[list[str], str]:
 
     `^/api/v[12]/a.*` gives `api` and `v[12]`, and `/a.*`. Any other expression gives no parts and "".
     """
-    if expression[:1] != "^" or _has_alternatives(expression):
+    if expression[:1] != "^" or has_alternatives(expression):
         return [], ""
     segments, position = [], len("^")
     while (segment := _SEGMENT.match(expression, position)) is not None:
@@ -90,7 +90,8 @@ def split_segments(expression: str) -> tuple[list[str], str]:
     return segments, expression[position:]
 
 
-def _has_alternatives(pattern: str) -> bool:
+def has_alternatives(pattern: str) -> bool:
+    """Whether a regular expression has a `|` outside its groups."""
     outside, before = pattern, ""
     while outside != before:
         outside, before = _NESTED.sub("", outside), outside
