@@ -406,6 +406,8 @@ ALICE, BOB = (f"{name}:{bcrypted(name)}\n" for name in ("alice", "bob"))
         pytest.param(f"alice:{bcrypted('new')}\n{BOB}typo\n", ["bob"], id="replaced"),
         pytest.param(f"alice:{{SHA}}abc=\n{BOB}", ["bob"], id="replaced by an unknown hash"),
         pytest.param(f"{ALICE}{BOB}alice:{bcrypted('new')}\n", ["bob"], id="two lines"),
+        pytest.param(f"{ALICE}{BOB}alice:{bcrypted('new')}\n{ALICE}", ["bob"], id="three lines"),
+        pytest.param(f"<<<<<<< a\n{ALICE}=======\n{ALICE}{BOB}", ["alice", "bob"], id="the same line twice"),
         pytest.param(f"{ALICE}{BOB}carol:{bcrypted('carol')}\ntypo\n", ["alice", "bob"], id="added"),
         pytest.param("<html>Error: 502</html>\n", ["alice", "bob"], id="error page"),
         pytest.param(ALICE + BOB[:20], ["alice", "bob"], id="cut off"),
@@ -488,7 +490,7 @@ def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None
     [
         (None, "cannot be read: No such file"),
         ("a:b\n", ":1: the hash is neither"),
-        (f"a:{bcrypted('x')}\na:{bcrypted('x')}\n", ":2: duplicate user name"),
+        (f"a:{bcrypted('x')}\na:{bcrypted('y')}\n", ":2: duplicate user name"),
         (":x\n", ":1: a user name"),
         ("a\0:\0b\0\n\0", ":1: the file is not UTF-8"),
     ],

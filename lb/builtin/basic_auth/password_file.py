@@ -31,6 +31,8 @@ class PasswordFile:
     def _add_line(self, number: int, line: str) -> None:
         name, _, rest = line.encode(errors="surrogateescape").strip().partition(b":")
         hash_ = without_comment(rest.decode("latin-1")).strip()
+        if self.users.get(name) == hash_:
+            return  # A script has appended the same line again, which leaves no doubt about the password.
         try:
             check_user(name.decode("latin-1"), hash_)
         except ValueError as error:
