@@ -133,6 +133,16 @@ EXPOSED = '"/team/next/" serves them without its jwt'
         ([OUTER], ['files = "www/a b"', OFFICE], '"/a%20b/" serves them without its ip_filter'),
         ([OUTER], ['files = "www/team"', f'route.a = {{ path = "/next/", {LOGIN} }}'], EXPOSED),
         ([OUTER], [APP, f'route.a = {{ path = "/x/", files = "www/team/next", {LOGIN} }}'], EXPOSED),
+        *(
+            ([OUTER], ['files = "www/team"', f'route.a = {{ path = "{each}", {LOGIN} }}'], EXPOSED)
+            for each in ("~^/next/", "~^/next", "~^/next(/|$)", "~(?i)^/next/", "~^/(next)/")
+        ),
+        (
+            [OUTER, 'deny = "/team/old/"'],
+            ['files = "www/team"', f'route.a = {{ path = "~^/(old|next)/", {LOGIN} }}'],
+            EXPOSED,
+        ),
+        ([OUTER], ['files = "www/team"', f'route.a = {{ path = "~^/next/a[.]pdf$", {LOGIN} }}'], ""),
         ([OUTER, 'deny = "/team/"'], INNER, ""),
         ([OUTER, "deny = '~^/team(/|$)'"], INNER, ""),
         ([OUTER, 'route.a = { path = "/team/next/", respond.status = 404 }'], INNER, ""),

@@ -21,6 +21,7 @@ from lb.config.checks.route_nesting import (
 )
 from lb.config.checks.route_overlap import as_model
 from lb.config.sections.schema import Listener, Route
+from lb.http.routes.pattern_prefixes import common_start, expand_first_group
 from lb.http.routes.route_order import path_precedence
 from lb.http.routes.route_patterns import path_matches
 from lb.model import DENIED
@@ -34,9 +35,10 @@ def find_published_directories(nesting: RouteNesting) -> Iterator[IneffectiveSet
     """
     mounts = [each for each in nesting.paths() if each.route.files and not each.route.internal]
     protected = [
-        (each, check)
+        (each, directory, check)
         for each in mounts
-        if _is_whole_directory(each) and (check := _restriction(nesting, each))
+        if (check := _restriction(nesting, each))
+        for directory in _whole_directories(each)
     ]
     if not protected:
         return
@@ -46,20 +48,27 @@ def find_published_directories(nesting: RouteNesting) -> Iterator[IneffectiveSet
         if nesting.is_public(each.route):
             public.setdefault(resolve(each.route.files or ""), []).append(each)
     rules = _PathRules(nesting)
-    for owner, check in protected:
+    for owner, directory, check in protected:
         written = owner.route.files or ""
         for outer, top, is_linked in _mounts_around(public, resolve(written), written):
             if not is_other_site(outer.route, owner.route):
                 continue
-            url = outer.mount_prefix + quote(top) + _path_in_directory(owner) + "/"
+            url = outer.mount_prefix + quote(top) + directory.removeprefix(owner.mount_prefix) + "/"
             is_reachable = outer.route.external_symlinks or not is_linked
             if is_reachable and _is_visible(outer.route, top) and rules.leave_to(outer, url):
                 yield _error(outer, owner, check, url)
 
 
-def _is_whole_directory(each: RoutePath) -> bool:
-    """Whether a route is for all downloads below a path, unlike one for uploads or for a single file."""
-    return (each.path or "/")[0] == "/" and "GET" in (each.route.method or ["GET"])
+def _whole_directories(each: RoutePath) -> list[str]:
+    """Return the paths below which a route gets all downloads, unlike one for uploads or a single file."""
+    path = each.path or "/"
+    if path[0] == "=" or "GET" not in (each.route.method or ["GET"]):
+        return []
+    if path[0] == "/":
+        return [directory_of(path)]
+    choices = expand_first_group(path.replace("(?i)", ""))
+    starts = dict.fromkeys(common_start(one).rstrip("/") for one in choices)
+    return [start for start in starts if _covers(path, start + "/")]
 
 
 def _restriction(nesting: RouteNesting, each: RoutePath) -> str:
@@ -76,11 +85,6 @@ def _restriction(nesting: RouteNesting, each: RoutePath) -> str:
 def _restricts(listener: Listener) -> bool:
     checks = (excludes_strangers(each) for each in listener.plugins)
     return listener.client_auth == "require" or any(checks)
-
-
-def _path_in_directory(owner: RoutePath) -> str:
-    """Return the part of its directory that a route serves, as a URL path."""
-    return directory_of(owner.path).removeprefix(owner.mount_prefix)
 
 
 def _mounts_around(
