@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from lb.cli.root import lb
-from lb.config.source.rollout import is_partial_config
+from lb.config.source.rollout import inline_includes, is_partial_config
 
 
 @pytest.fixture(autouse=True)
@@ -50,3 +50,10 @@ def test_the_command_names_the_main_file() -> None:
 
     assert result.exit_code == 2
     assert "`lb rollout apply lb.toml`" in result.stderr
+
+
+def test_an_included_file_in_another_encoding_is_named() -> None:
+    Path("sites/b.toml").write_text("[site.b]", "utf-16")
+
+    with pytest.raises(ValueError, match=r"^sites/b\.toml: .*save it as UTF-8"):
+        inline_includes("sites/all.conf")

@@ -24,7 +24,7 @@ from lb.config.source.toml_positions import ScanError, scan_positions
 from lb.config.values.value_errors import quote_value
 from lb.support.error_text import did_you_mean
 from lb.support.fast_dataclass import dataclass
-from lb.support.text_files import decode_text
+from lb.support.text_files import NOT_UTF8, decode_text
 
 ROLLOUT_FILE = "rollout.toml"
 CANDIDATE_FILE = "rollout-candidate.toml"  # the candidate during the vote
@@ -161,7 +161,10 @@ def inline_includes(path: str, ancestors: tuple[str, ...] = (), top: str = "") -
     `ancestors` are the files that include this one, and `top` is the directory of the first of them.
     Invalid TOML is returned unchanged, for validation to report. Raises OSError or ValueError.
     """
-    text = decode_text(Path(path).read_bytes()).replace("\r\n", "\n")
+    try:
+        text = decode_text(Path(path).read_bytes()).replace("\r\n", "\n")
+    except UnicodeDecodeError:
+        raise ValueError(f"{path}: {NOT_UTF8}") from None
     try:
         include = tomli.loads(text).get("include", [])
         rest, _ = strip_sections(text, ("include",))
