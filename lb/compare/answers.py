@@ -23,7 +23,7 @@ class Failure(StrEnum):
     INVALID = "invalid response"
 
 
-class Answer(NamedTuple):
+class ProxyAnswer(NamedTuple):
     """A response. Only a redirect has a `location`, and only a success has a `body`."""
 
     status: int | Failure
@@ -55,16 +55,16 @@ class Trial(NamedTuple):
     hosts: Collection[str]
 
 
-def normalise(answer: Answer, request: Request, trial: Trial) -> Answer:
+def normalise(answer: ProxyAnswer, request: Request, trial: Trial) -> ProxyAnswer:
     """Return the answer as it would be if both proxies listened on the default port."""
     if answer.is_redirect:
-        return Answer(answer.status, answer.location and _absolute(answer.location, request, trial))
+        return ProxyAnswer(answer.status, answer.location and _absolute(answer.location, request, trial))
     if not answer.is_served:
-        return Answer(answer.status)  # Every proxy has its own error pages.
+        return ProxyAnswer(answer.status)  # Every proxy has its own error pages.
     body, host = answer.body, split_host_port(request.host)[0].encode()
     for port in sorted(trial.ports, reverse=True):  # 80 is a prefix of 8080.
         body = body.replace(b"%b:%d" % (host, port), host)
-    return Answer(answer.status, body=body)
+    return ProxyAnswer(answer.status, body=body)
 
 
 def _absolute(location: str, request: Request, trial: Trial) -> str:

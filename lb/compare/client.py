@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Final, NamedTuple, cast
 from urllib.parse import urlsplit
 
-from lb.compare.answers import DEFAULT_PORTS, Answer, Failure
+from lb.compare.answers import DEFAULT_PORTS, Failure, ProxyAnswer
 from lb.compare.requests import Request
 from lb.config.values.addresses import is_http_url
 from lb.errors import ExitCode, OperatorError
@@ -83,7 +83,7 @@ class ProxyClient:
             return ""  # The requests fail too, and report that.
         return ""
 
-    def ask(self, request: Request) -> Answer:
+    def ask(self, request: Request) -> ProxyAnswer:
         """Send a request, and return the response or the way in which it failed."""
         with ExitStack() as stack:
             failure = Failure.NO_CONNECTION
@@ -96,11 +96,11 @@ class ProxyClient:
                 sock.sendall(_encode(request))
                 return _receive(sock, request.method, stack)
             except TimeoutError:
-                return Answer(Failure.TIMEOUT)
+                return ProxyAnswer(Failure.TIMEOUT)
             except OSError:
-                return Answer(failure)
+                return ProxyAnswer(failure)
             except HTTPException:
-                return Answer(Failure.INVALID)
+                return ProxyAnswer(Failure.INVALID)
 
     def _connect(self) -> socket.socket:
         time.sleep(max(self._next_at - time.monotonic(), 0.0))
@@ -120,7 +120,7 @@ def _encode(request: Request) -> bytes:
     ).encode("ascii")
 
 
-def _receive(sock: socket.socket, method: str, stack: ExitStack) -> Answer:
+def _receive(sock: socket.socket, method: str, stack: ExitStack) -> ProxyAnswer:
     # `http.client` takes 103 for the final response, so the next one must be read from the same buffer.
     reader = stack.enter_context(sock.makefile("rb"))
     source = cast("socket.socket", SimpleNamespace(makefile=lambda _mode: reader))
@@ -129,12 +129,12 @@ def _receive(sock: socket.socket, method: str, stack: ExitStack) -> Answer:
         stack.callback(_close, response)
         response.begin()
         if response.status >= 200:
-            answer = Answer(response.status, response.getheader("Location", ""))
+            answer = ProxyAnswer(response.status, response.getheader("Location", ""))
             is_endless = response.headers.get_content_type() == "text/event-stream"
             return (
                 answer._replace(body=_read_body(response)) if answer.is_served and not is_endless else answer
             )
-    return Answer(Failure.INVALID)
+    return ProxyAnswer(Failure.INVALID)
 
 
 def _close(response: HTTPResponse) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from os.path import commonprefix
 from typing import Final, NamedTuple
 
-from lb.compare.answers import Answer
+from lb.compare.answers import ProxyAnswer
 from lb.compare.requests import Request
 from lb.compare.verdicts import Difference, Kind
 from lb.support.json_types import JsonDict
@@ -48,7 +48,7 @@ def to_finding(difference: Difference) -> Finding:
     kind, request, old, new = difference
     at = len(commonprefix([old.body, new.body]))  # noqa: RUF071  # These are no paths.
 
-    def side(answer: Answer) -> Side:
+    def side(answer: ProxyAnswer) -> Side:
         excerpt = answer.body[max(at - CONTEXT_BYTES, 0) :][:EXCERPT_BYTES].decode(errors="replace")
         return Side(answer.status, " ".join(excerpt.split()) if kind is Kind.CONTENT else answer.location)
 

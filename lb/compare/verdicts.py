@@ -15,7 +15,7 @@ from enum import StrEnum
 from functools import reduce
 from typing import Final, NamedTuple
 
-from lb.compare.answers import Answer, Failure
+from lb.compare.answers import Failure, ProxyAnswer
 from lb.compare.requests import Request
 
 ROUNDS_MAX: Final = 3  # The third shows whether a page only alternates between backends.
@@ -43,14 +43,14 @@ class Difference(NamedTuple):
 
     kind: Kind
     request: Request
-    old: Answer
-    new: Answer
+    old: ProxyAnswer
+    new: ProxyAnswer
 
 
-def compare(request: Request, ask_both: Callable[[], tuple[Answer, Answer]]) -> Difference | None:
+def compare(request: Request, ask_both: Callable[[], tuple[ProxyAnswer, ProxyAnswer]]) -> Difference | None:
     """Return the difference for a request, if any. `ask_both` returns the old and the new proxy's answer."""
-    old: list[Answer] = []
-    new: list[Answer] = []
+    old: list[ProxyAnswer] = []
+    new: list[ProxyAnswer] = []
     for _ in range(ROUNDS_MAX):
         before, after = ask_both()
         old.append(before)
@@ -68,14 +68,14 @@ def compare(request: Request, ask_both: Callable[[], tuple[Answer, Answer]]) -> 
     return Difference(Kind.REDIRECT if answer.is_redirect else Kind.CONTENT, request, old[0], answer)
 
 
-def _unexpected(old: Sequence[Answer], new: Sequence[Answer]) -> Answer | None:
+def _unexpected(old: Sequence[ProxyAnswer], new: Sequence[ProxyAnswer]) -> ProxyAnswer | None:
     """Return a new answer with a status that the old proxy never gave, preferably a success."""
     known = {each.status for each in old}
     found = (each for each in new if each.status not in known)
     return max(found, key=lambda each: each.is_served, default=None)
 
 
-def _status_kind(old: Sequence[Answer], new: Answer) -> Kind:
+def _status_kind(old: Sequence[ProxyAnswer], new: ProxyAnswer) -> Kind:
     was_refused = all(each.is_refusal for each in old)
     if new.is_served and was_refused:
         return Kind.OPENED
@@ -86,7 +86,7 @@ def _status_kind(old: Sequence[Answer], new: Answer) -> Kind:
     return Kind.REFUSAL if was_refused and new.is_refusal else Kind.STATUS
 
 
-def _text(answer: Answer) -> bytes:
+def _text(answer: ProxyAnswer) -> bytes:
     return answer.location.encode() + answer.body
 
 

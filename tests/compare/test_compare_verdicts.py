@@ -6,17 +6,17 @@ from itertools import cycle
 
 import pytest
 
-from lb.compare.answers import Answer, Failure, Trial, normalise
+from lb.compare.answers import Failure, ProxyAnswer, Trial, normalise
 from lb.compare.requests import Request
 from lb.compare.verdicts import Kind, compare
 
 REQUEST = Request("GET", "shop.example", "/a/b")
 
 
-def answer(spec: int | str) -> Answer:
+def answer(spec: int | str) -> ProxyAnswer:
     if isinstance(spec, int | Failure):
-        return Answer(spec)
-    return Answer(302, spec) if spec.startswith("/") else Answer(200, body=spec.encode())
+        return ProxyAnswer(spec)
+    return ProxyAnswer(302, spec) if spec.startswith("/") else ProxyAnswer(200, body=spec.encode())
 
 
 @pytest.mark.parametrize(
@@ -66,4 +66,4 @@ def test_verdicts(old: list[int | str], new: list[int | str], kind: Kind | None)
 def test_redirects_lose_only_the_ports_of_the_trial(location: str, expected: str) -> None:
     trial = Trial("http", {80, 8080}, {"shop.example"})
 
-    assert normalise(Answer(301, location), REQUEST, trial).location == expected
+    assert normalise(ProxyAnswer(301, location), REQUEST, trial).location == expected

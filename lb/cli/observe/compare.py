@@ -17,7 +17,7 @@ from lb.cli.toolkit.options import output_option
 from lb.cli.toolkit.output import echo, echo_err, format_count, print_result, show_progress
 from lb.cli.toolkit.param_types import ParsedType
 from lb.compare import verdicts
-from lb.compare.answers import Answer, Trial, normalise
+from lb.compare.answers import ProxyAnswer, Trial, normalise
 from lb.compare.client import Origin, ProxyClient, parse_origin
 from lb.compare.report import Finding, Report, Side, to_finding
 from lb.compare.requests import Request, parse_host
@@ -178,7 +178,7 @@ class _Comparison:
                 f"warning: neither proxy has a trusted certificate for {hosts}; for a private CA, use --ca"
             )
 
-    def _ask_both(self, request: Request) -> tuple[Answer, Answer]:
+    def _ask_both(self, request: Request) -> tuple[ProxyAnswer, ProxyAnswer]:
         old, new = (normalise(each.ask(request), request, self._trial) for each in (self._old, self._new))
         self._served += old.is_served or old.is_redirect
         return old, new

@@ -17,7 +17,7 @@ from harness.daemons.daemon import Backend, Daemon, ask, free_ports, until
 from harness.daemons.programs import TEMPORARY, Server, lb
 from harness.daemons.tcp_servers import write_certificate
 from harness.needs import program
-from lb.compare.answers import Answer
+from lb.compare.answers import ProxyAnswer
 from lb.compare.client import Origin, ProxyClient
 from lb.compare.requests import Request
 from lb.errors import ExitCode
@@ -153,5 +153,5 @@ def test_early_hints_are_not_taken_for_the_response() -> None:
         thread = threading.Thread(target=serve)
         thread.start()
         client = ProxyClient(Origin("http", *server.getsockname()), 1000, client_context(verify=False))
-        assert client.ask(Request("GET", "shop.example", "/")) == Answer(200, body=b"ok")
+        assert client.ask(Request("GET", "shop.example", "/")) == ProxyAnswer(200, body=b"ok")
         thread.join()
