@@ -121,12 +121,51 @@ def test_a_fallback_with_a_login_does_not_become_public():
 
 @pytest.mark.parametrize("location", ["/", "~ ^/app/", r"~ \.(php|ini)$"])
 def test_a_location_that_only_runs_scripts_publishes_no_files(location):
-    _, result = site_of(
-        f"location = / {{ return 204; }} location {location} {{ try_files $uri =404; {PHP} }}"
-    )
+    _, result = site_of(f"location = / {{ return 204; }} location {location} {{ {PHP} }}")
     route = next(each for each in result.text.split("\n\n") if "fastcgi =" in each)
     assert 'root = "/srv/a"' in route
     assert "files =" not in route
+
+
+@pytest.mark.parametrize(
+    ("pattern", "is_closed"),
+    [
+        (r"[^/]\.php(/|$)", False),
+        (r"^/(a|b)\.(php|phtml)$", False),
+        (r"\.(php|ini)$", True),
+        (r"^/a(\.php)?$", True),
+    ],
+)
+def test_a_check_for_files_is_kept_only_where_it_publishes_nothing(pattern, is_closed):
+    site, result = site_of(f"location ~ {pattern} {{ try_files $uri =404; {PHP} }}")
+    assert result.closes_routes == is_closed
+    assert [("files" in each) for each in site["route"].values()] == [not is_closed]
+
+
+def test_a_home_page_runs_the_front_controller_that_replaces_other_scripts():
+    rewrite = "rewrite ^/(?!index|cron) /index.php$request_uri;"
+    site, _ = site_of(rf"index index.php; location = / {{ }} location ~ \.php$ {{ {rewrite} {PHP} }}")
+    assert site["route"]["home"]["fastcgi"]["scripts"] == "=/index.php"
+    assert site["route"]["php"]["fastcgi"]["scripts"] == "~^/(?:index|cron)"
+
+
+@pytest.mark.parametrize(("last", "shared"), [("", {"body_max", "plugins"}), ("gzip off;", {"body_max"})])
+def test_site_defaults_has_only_what_every_site_has(last, shared):
+    servers = (
+        f"server {{ server_name {n}.example; {x} location / {{ {APP} }} }}"
+        for n, x in enumerate(("", "", last))
+    )
+    config, _ = imported("gzip on;" + "".join(servers))
+    assert set(config["site_defaults"]) == shared
+
+
+def test_a_named_location_that_only_rewrites_becomes_the_fallback():
+    named = "location @front { rewrite ^(.*)$ /app.php/$1 last; }"
+    site, result = site_of(
+        rf"location / {{ try_files $uri @front; }} {named} location ~ ^/app\.php {{ {PHP} }}"
+    )
+    assert (site["fallback"], site["fastcgi"]) == ("/app.php", {"scripts": "=/app.php"})
+    assert not result.closes_routes
 
 
 def test_lost_directives_are_listed_by_line_without_their_values():

@@ -182,7 +182,8 @@ def _route_name(group: list[RouteDraft]) -> str:
     path = "all" if len(group) > 1 else re.sub(r"\(\?\w*[:)]|\\[a-zA-Z]|\[[^]]*\]", "", route.path)
     is_slash = route.path.startswith("=") and route.source.args[-1:] == (route.path[1:] + "/",)
     words = [*re.findall("[A-Za-z0-9]+", path)[:3], *(["slash"] * is_slash), *route.methods[:1]]
-    return "_".join([*words, *(test.name for test in route.tests)]) or ("home" if route.path == "=/" else "")
+    default = {"=/": "home", "/": "root"}.get(route.path, "pattern")
+    return "_".join([*words, *(test.name for test in route.tests)]) or default
 
 
 def _comment(route: RouteDraft) -> str:

@@ -15,6 +15,7 @@ from typing import Final
 from lb.errors import ExitCode, OperatorError
 from lb.nginx_import.output.layout import Block, lay_out
 from lb.nginx_import.output.loading import Objection, find_objections
+from lb.nginx_import.output.site_defaults import with_site_defaults
 from lb.nginx_import.semantics.report import UntranslatableError
 from lb.nginx_import.translation.drafts import ConfigDraft, PoolDraft, RouteDraft, SiteDraft, closed_handling
 
@@ -41,7 +42,9 @@ def settle(draft: ConfigDraft) -> list[Block]:
         sites = list(draft.sites)
         for start in range(0, len(sites), SITES_PER_BATCH):
             _settle_sites(draft, set(sites[start : start + SITES_PER_BATCH]))
-    return _settle_sites(draft, set(draft.sites))
+    blocks = _settle_sites(draft, set(draft.sites))
+    shorter = with_site_defaults(blocks)
+    return blocks if shorter is blocks or find_objections(shorter) else shorter
 
 
 def _settle_sites(draft: ConfigDraft, sites: set[SiteDraft]) -> list[Block]:

@@ -58,6 +58,7 @@ _TRANSLATED: Final = re.compile(
     | add_header | expires | gzip | allow | deny | satisfy | auth_basic | auth_basic_user_file | auth_request
     | auth_request_set | limit_except | limit_req | client_max_body_size | underscores_in_headers | ssl
     | ssl_certificate | ssl_certificate_key | ssl_reject_handshake | set_real_ip_from | real_ip_header
+    | stub_status
     """,
     re.VERBOSE,
 )

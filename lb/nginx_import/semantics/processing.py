@@ -77,7 +77,7 @@ class Processing:
         redirects: The redirects for only some of the paths, which precede `answer`.
         redirect_tables: The `return` directives that take their targets from a `map` of paths, with that map.
         if_missing: An `if` block that runs only if the requested file does not exist.
-        only_scripts: An expression for the scripts that may run, and the script that replaces all others.
+        only_scripts: An expression for the scripts that may run, if a rewrite takes away all others.
     """
 
     variables: Variables
@@ -88,7 +88,7 @@ class Processing:
     redirect_tables: list[tuple[Directive, Directive]] = field(default_factory=list)
     changes: list[PathChange] = field(default_factory=list)
     if_missing: Directive | None = None
-    only_scripts: tuple[str, str] | None = None
+    only_scripts: str = ""
     is_internal: bool = False
     needs_location: bool = False
     jumps: int = 0
@@ -315,8 +315,8 @@ class ServerRules:
         if (others := _ALL_SCRIPTS_EXCEPT.fullmatch(source)) and state.location.find("fastcgi_pass"):
             script = re.fullmatch(r"(/[\w/-]+\.php)\$request_uri", replacement)
             if script and not flag:
-                state.only_scripts = expressions.to_re2(directive, f"^/(?:{others[1]})"), script[1]
-                self.report.changed(directive, "the front controller gets no PATH_INFO for other scripts")
+                state.only_scripts = expressions.to_re2(directive, f"^/(?:{others[1]})")
+                self.report.changed(directive, "other scripts get 404 instead of the front controller")
                 return _Flow.CONTINUE
         pattern = expressions.to_re2(directive, source)
         is_redirect = flag in ("permanent", "redirect") or _URL.match(replacement) is not None

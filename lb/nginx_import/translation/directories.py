@@ -6,7 +6,6 @@ import os
 import re
 from typing import Final, NamedTuple
 
-from lb.nginx_import.semantics import expressions
 from lb.nginx_import.semantics.locations import PathKind, split_location
 from lb.nginx_import.semantics.processing import Processing, ServerRules
 from lb.nginx_import.semantics.report import UntranslatableError
@@ -20,7 +19,8 @@ NGINX_PREFIX: Final = "/usr/share/nginx"  # Where Debian and Red Hat resolve a r
 _SCRIPT_FILENAME: Final = re.compile(
     r"(\$document_root|\$realpath_root|/[^$]*?)/?(\$fastcgi_script_name|/[^/$]+)"
 )
-_ONLY_SCRIPTS: Final = re.compile(r"\.php\)?(?:\$|\((?:\?:)?(?:/\|\$|\$\|/|/\.\*\)\??\$?)\)?)?\Z")
+_SCRIPT_EXTENSIONS: Final = re.compile(r"\.\((?:\?:)?(?:(?:php[0-9]?|phtml|phar)\|?)+\)")
+_OTHER_CHOICE: Final = re.compile(r"\((?:(?!php)[^()])*\|(?:(?!php)[^()])*\)")
 # Accord sets these variables itself.
 _CGI_VARIABLES: Final = re.compile(
     r"SCRIPT_(FILE)?NAME|QUERY_STRING|REQUEST_(METHOD|URI|SCHEME)|CONTENT_(TYPE|LENGTH)|DOCUMENT_(URI|ROOT)"
@@ -91,12 +91,16 @@ def translate_fastcgi(
         handling.rewrites += mount.rewrites
         rules.report.changed(directive, "scripts do not see the prefix of the alias in their paths")
     elif state.only_scripts:
-        fastcgi["scripts"], settings["fallback"] = ["~" + state.only_scripts[0]], state.only_scripts[1]
+        fastcgi["scripts"] = ["~" + state.only_scripts]
     elif paths.kind is PathKind.EXACT and paths.text.endswith(".php"):
         fastcgi["scripts"] = [f"={paths.text}"]
     # With `files`, Accord checks that a script exists, but would also publish the other files.
     is_checked = state.if_missing is not None or bool(state.location.find("try_files"))
-    if is_checked and mount and not script and _matches_only_scripts(state.location):
+    if is_checked and mount and not script:
+        if not _matches_only_scripts(state.location):
+            raise UntranslatableError(
+                directive, "a check for files is translated only in a location for .php files"
+            )
         settings = {"files": mount.directory, **settings}
         fastcgi["root"] = None if root == mount.directory else root
     handling.settings |= settings
@@ -104,8 +108,9 @@ def translate_fastcgi(
 
 def _matches_only_scripts(location: Directive) -> bool:
     modifier, text = split_location(location)
-    is_one_ending = _ONLY_SCRIPTS.search(text) is not None and not expressions.has_top_level_choice(text)
-    return is_one_ending and modifier in ("=", "~", "~*")
+    required = _OTHER_CHOICE.sub("", _SCRIPT_EXTENSIONS.sub(".php", text))
+    is_optional = "|" in required or re.search(r"php\)*[?*{]", required) is not None
+    return modifier in ("=", "~", "~*") and ".php" in required and not is_optional
 
 
 def _script_filename(

@@ -82,17 +82,29 @@ def _if_missing(rules: ServerRules, state: Processing, block: Directive) -> File
     rules.report.handled.update(block.children)
     if len(actions) == 1 and actions[0].name == "return" and actions[0].args[0] in ("403", "404"):
         return FileSearch(block)
-    if len(actions) == 1 and actions[0].name == "rewrite" and actions[0].args[2:] in ((), ("last",)):
-        rewrite = actions[0]
-        pattern = expressions.to_re2(rewrite, rewrite.args[0])
-        takes_all = pattern in (".", "^/(.+)$") or state.variables.paths.matches(pattern)
-        if takes_all and rewrite.args[1].startswith("/"):
-            return FileSearch(rewrite, fallback=_target(rules, state, rewrite, rewrite.args[1]))
+    if rewrite := _only_rewrite(state, block):
+        return FileSearch(rewrite, fallback=_target(rules, state, rewrite, rewrite.args[1]))
     raise UntranslatableError(block, "only a fallback or a refusal is translated for a missing file")
+
+
+def _only_rewrite(state: Processing, block: Directive) -> Directive | None:
+    """Return a block's `rewrite`, if the block does nothing but send all its requests to another path."""
+    rewrite, *others = block.children or [block]
+    if rewrite.name != "rewrite" or rewrite.args[2:] not in ((), ("last",)):
+        return None
+    if others and (not rewrite.args[2:] or any(each.name != "break" for each in others)):
+        return None
+    pattern = expressions.to_re2(rewrite, rewrite.args[0])
+    takes_all = pattern in (".", "^/(.+)$") or state.variables.paths.matches(pattern)
+    return rewrite if takes_all and rewrite.args[1].startswith("/") else None
 
 
 def _target(rules: ServerRules, state: Processing, directive: Directive, text: str) -> str:
     """Return the fixed path at the start of a fallback."""
+    named = rules.locations.named.get(text)
+    if named is not None and (rewrite := _only_rewrite(state, named)):
+        rules.report.handled.update(named.children)
+        directive, text = rewrite, rewrite.args[1]
     parts = _TARGET.fullmatch(text)
     path, rest = parts.groups() if parts else (text, "")
     if rest.startswith("$") and not _SAME_QUERY.fullmatch(rest):

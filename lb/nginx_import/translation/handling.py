@@ -88,6 +88,9 @@ class HandlingTranslator:
             for index, each in enumerate(state.changes)
         ]
         target = state.scope.first(*PASSES) or state.location.first(*PASSES)
+        if target is None and (status := state.location.first("stub_status")):
+            self._report.lost(status, "its requests get 404; see lb status and the metrics")
+            return self._fixed_response(state, Answer(status, 404))
         if target is None:
             return self._files(state, handling)
         self._report.handled.add(target)
@@ -190,7 +193,7 @@ class HandlingTranslator:
         if not search.fallback or not search.is_redirect:
             return None
         paths = state.variables.paths
-        if state.jumps and paths.kind is PathKind.EXACT and paths.text == search.fallback:
+        if state.is_internal and paths.kind is PathKind.EXACT and paths.text == search.fallback:
             return None  # This is the fallback page itself.
         return self.translate(self._rules.redirect_internally(state, search.directive, search.fallback))
 
@@ -235,10 +238,15 @@ class HandlingTranslator:
         base = paths.text.rstrip("/")
         for path, scripts in ((f"{base}/any/index.php", _ANY_INDEX_SCRIPT), (f"{base}/index.php", "")):
             other = self._rules.redirect_internally(state, state.location, path)
-            if other.answer or other.changes or other.only_scripts or not other.location.find("fastcgi_pass"):
+            is_excluded = other.only_scripts and not other.variables.paths.matches(other.only_scripts)
+            if other.answer or other.changes or is_excluded or not other.location.find("fastcgi_pass"):
                 continue
             index = self.translate(other)
-            if "fastcgi" not in index.settings or index.rewrites or index.settings["fallback"]:
+            if (
+                "fastcgi" not in index.settings
+                or index.rewrites
+                or index.settings["fallback"] not in (False, path)
+            ):
                 continue
             if handling.pool is None:
                 page = handling.settings.pop("fallback", False)
@@ -290,8 +298,8 @@ def _add_fallback(search: FileSearch, own: Handling, other: Handling, mount_rewr
     own.rewrites += [each for each in other.rewrites if "host" in each]
     own.settings |= {**other.settings, "files": files}
     own.decorations = _merge_decorations(own, other)
-    if is_script and (search.fallback.startswith("/") or other.settings["fallback"]):
-        is_fixed = other.settings["fastcgi"]["scripts"] == [f"={other.settings['fallback']}"]
+    is_fixed = is_script and other.settings["fastcgi"]["scripts"] == [f"={other.settings['fallback']}"]
+    if is_fixed or (is_script and search.fallback.startswith("/")):
         own.settings["fallback"] = (
             other.settings["fallback"] if is_fixed else _within_mount(search, mount_rewrites)
         )

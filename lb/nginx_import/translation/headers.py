@@ -119,6 +119,9 @@ def _without_empty(table: Table) -> Table:
 
 
 def _header_value(header: Directive, state: Processing, report: ImportReport) -> str:
+    if re.search(r"(?<!\$)\{[\w:.-]*\}", header.args[1]):
+        report.lost(header, "Accord would read its braces as a placeholder, so the header is not sent")
+        return ""
     value = state.variables.loose_value(header.args[1])
     value = tuple(Variable(str(each.number)) if isinstance(each, Capture) else each for each in value)
     placeholders = _PLACEHOLDERS

@@ -36,18 +36,17 @@ def translate_routes(rules: ServerRules, origin: Origin, *, knows_client: bool) 
     """Return the routes of a server. Raises UntranslatableError if none of its requests can be translated."""
     sections = _Sections(rules, origin, HandlingTranslator(rules, knows_client=knows_client)).find()
     exact = {each.paths.text for each in sections if each.paths.kind is PathKind.EXACT}
-    ranked: list[tuple[str, _Section]] = []
+    ranked: dict[str, _Section] = {}
     earlier: list[PathSet] = []  # Those that have become expressions.
     for section in sections:
         path = _path_of(section, rules, exact, earlier)
         if path.startswith("~"):
             earlier.append(section.paths)
-        if all(path != other for other, _ in ranked if path[0] != "="):
-            ranked.append((path, section))
-    priorities = _priorities([path for path, _ in ranked if path.startswith("~")])
+        ranked.setdefault(path, section)
+    priorities = _priorities([path for path in ranked if path.startswith("~")])
     return [
         RouteDraft(path, _mounted(each.handling, path), section.source, *each[:2], priorities.get(path, 0))
-        for path, section in ranked
+        for path, section in ranked.items()
         for each in section.variants
     ]
 
