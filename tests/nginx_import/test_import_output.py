@@ -168,6 +168,11 @@ def test_a_named_location_that_only_rewrites_becomes_the_fallback():
     assert not result.closes_routes
 
 
+def test_no_script_runs_where_nginx_names_none():
+    site, _ = site_of("location / { fastcgi_pass 127.0.0.1:9000; }")
+    assert statuses(site) == {"/": 503}
+
+
 def test_lost_directives_are_listed_by_line_without_their_values():
     _, result = site_of(f"""
         sub_filter hunter2 x;

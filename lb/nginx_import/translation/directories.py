@@ -117,14 +117,15 @@ def _script_filename(
     state: Processing, parameter: Directive | None, mount: Mount | None, directive: Directive
 ) -> tuple[str, str]:
     """Return the directory in which scripts run, and the script if it is the same for all requests."""
-    text = parameter.args[1] if parameter else "$request_filename"
-    value = state.variables.value(text)
+    if parameter is None:
+        raise UntranslatableError(directive, "without SCRIPT_FILENAME, it is unknown which scripts may run")
+    value = state.variables.value(parameter.args[1])
     text = "".join(f"${each.name}" if isinstance(each, Variable) else str(each) for each in value)
     parts = _SCRIPT_FILENAME.fullmatch(
         text.replace("$request_filename", "$document_root$fastcgi_script_name")
     )
     if parts is None:
-        raise UntranslatableError(parameter or directive, "this form of SCRIPT_FILENAME has no translation")
+        raise UntranslatableError(parameter, "this form of SCRIPT_FILENAME has no translation")
     script = "" if parts[2].startswith("$") else parts[2]
     if not parts[1].startswith("$"):
         return os.path.normpath(parts[1]), script
