@@ -167,7 +167,7 @@ def _listener_name(listener: ListenerDraft) -> str:
     address = listener.settings["address"]
     kind = "tcp" if "upstream" in listener.settings else "https" if listener.has_tls else "http"
     is_usual = kind in _DEFAULT_LISTENERS and address == _DEFAULT_LISTENERS[kind]["address"]
-    return kind if is_usual else f"{kind}_{address.rpartition(':')[2]}"
+    return kind if is_usual else f"{kind}_{listener.port}"
 
 
 def _site_name(site: SiteDraft) -> str:

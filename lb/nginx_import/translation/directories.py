@@ -29,14 +29,14 @@ _CGI_VARIABLES: Final = re.compile(
 )
 
 
-class Mount(NamedTuple):
+class Directory(NamedTuple):
     """A directory, and the plugins that turn a request's path into the path within it."""
 
     directory: str
     rewrites: list[Table]
 
 
-def find_mount(rules: ServerRules, state: Processing) -> Mount | None:
+def find_mount(rules: ServerRules, state: Processing) -> Directory | None:
     """Return where a block's files are, or None if it names no directory."""
     found = rules.report.take(state.scope, "root", "alias")
     if not found:
@@ -50,26 +50,26 @@ def find_mount(rules: ServerRules, state: Processing) -> Mount | None:
         rules.report.changed(directive, f"the relative path is taken to be below {NGINX_PREFIX}")
         path = os.path.join(NGINX_PREFIX, path)
     if directive.name == "root":
-        return Mount(os.path.normpath(path), [])
+        return Directory(os.path.normpath(path), [])
     if prefix.endswith("/") and not path.endswith("/") and modifier != "=":
         raise UntranslatableError(
             directive, "it lacks the location's final slash, so nginx serves other files"
         )
     if modifier == "=" or (os.path.splitext(prefix)[1] and not path.endswith("/")):
         directory, name = os.path.split(path)
-        return Mount(directory, [] if prefix == f"/{name}" else [replace_prefix(prefix, f"/{name}")])
+        return Directory(directory, [] if prefix == f"/{name}" else [replace_prefix(prefix, f"/{name}")])
     strip = [{"use": "rewrite", "strip_prefix": prefix.rstrip("/")}] if prefix != "/" else []
-    return Mount(os.path.normpath(path), strip)
+    return Directory(os.path.normpath(path), strip)
 
 
-def _mount_of_expression(state: Processing, alias: Directive) -> Mount:
+def _mount_of_expression(state: Processing, alias: Directive) -> Directory:
     """Within a regular expression, `alias` names the whole file."""
     value = state.variables.value(alias.args[0])
     directory, _, start = leading_text(value).rpartition("/")
     if not directory.startswith("/") or Variable("request_uri") in value:
         raise UntranslatableError(alias, "its directory depends on the request")
     path = keeping_query(join((f"/{start}", *value[1:])))
-    return Mount(directory, [rewrite_plugin(alias, path, state.variables, len(state.changes))])
+    return Directory(directory, [rewrite_plugin(alias, path, state.variables, len(state.changes))])
 
 
 def translate_fastcgi(
@@ -114,7 +114,7 @@ def _matches_only_scripts(location: Directive) -> bool:
 
 
 def _script_filename(
-    state: Processing, parameter: Directive | None, mount: Mount | None, directive: Directive
+    state: Processing, parameter: Directive | None, mount: Directory | None, directive: Directive
 ) -> tuple[str, str]:
     """Return the directory in which scripts run, and the script if it is the same for all requests."""
     if parameter is None:

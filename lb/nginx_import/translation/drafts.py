@@ -77,6 +77,7 @@ class ListenerDraft:
 
     settings: Table
     source: Directive
+    port: int
 
     @property
     def has_tls(self) -> bool:

@@ -64,7 +64,7 @@ def translate_listener(port: Port, report: ImportReport) -> tuple[ListenerDraft,
         settings["trusted_proxies"] = list(trust[0])
         if trust[1].lower() not in ("x-forwarded-for", "proxy_protocol"):
             settings["client_ip_header"] = trust[1]
-    return ListenerDraft(settings, port.listen.directive), len(trusts) <= 1
+    return ListenerDraft(settings, port.listen.directive, port.listen.port), len(trusts) <= 1
 
 
 def _address(port: Port) -> str:
@@ -86,7 +86,9 @@ def translate_stream(stream: Directive, report: ImportReport) -> list[ListenerDr
     listeners: list[ListenerDraft] = []
     for port in find_ports(stream, report):
         try:
-            listeners.append(ListenerDraft(_relay(port, stream, report), port.listen.directive))
+            listeners.append(
+                ListenerDraft(_relay(port, stream, report), port.listen.directive, port.listen.port)
+            )
         except UntranslatableError as error:
             report.closed(error.directive, f"{error.reason}, so nothing listens on port {port.listen.port}")
     return listeners
