@@ -171,7 +171,7 @@ async def test_periodic_tasks_start_when_a_reload_enables_their_feature(
     async with assembled_controller(tmp_path, PLAIN) as controller:
         controller._start_periodic_tasks()
         components = controller._components
-        await async_until(lambda: controller._propagator.changes.count == 8)
+        await async_until(lambda: controller._propagator.changes.count == 9)
         assert not running_tasks() & {*optional, "AddressCache.persist_loop"}
 
         path = tmp_path / "lb.toml"
