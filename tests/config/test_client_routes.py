@@ -12,6 +12,7 @@ from lb.http.routes.client_networks import count_addresses
 
 SITE = '[site.shop]\nhost = "shop.test"\ntls = false\nbackends = "127.0.0.1:9001"\n'
 ADMIN = 'route.admin = { path = "/admin/", plugins = { use = "ip_filter", allow = "10.0.0.0/8" } }\n'
+ALLOW_LIST = 'route.a = { path = "/a/", client = "192.0.2.1" }\n'
 NEXT = 'route.office = { client = "192.0.2.0/24", backends = "127.0.0.1:9002" }\n'
 
 
@@ -28,6 +29,10 @@ def test_addresses_are_counted_once(parts):
         ('route.a = { client = "192.0.2.1", respond.status = 403 }', "cannot refuse"),
         ('route.a.client = "192.0.2.1"\nroute.b.client = "192.0.2.1/32"', "same requests"),
         ('route.a.client = ["192.0.2.1", "::1"]\nroute.b.client = "192.0.2.0/24"', "same requests"),
+        (ALLOW_LIST, "keeps nobody out"),
+        (ALLOW_LIST + 'deny = "~[.]sql$"\nredirect_from = "www.shop.test"', "keeps nobody out"),
+        (ALLOW_LIST + 'plugins = "compress"\nroute.b = { path = "/b", respond.status = 403 }', "nobody out"),
+        (ALLOW_LIST + 'route.b = { path = "~[.]css$", access_log = false }', "keeps nobody out"),
         (ADMIN + 'route.a = { path = "/admin/", client = "192.0.2.1" }', "without its ip_filter"),
         (ADMIN + 'route.a = { path = "/admin/x", client = "192.0.2.1" }', "without its ip_filter"),
         (
@@ -46,6 +51,10 @@ def test_mistakes(workdir, routes, message):
     "routes",
     [
         'route.a.client = "192.0.2.1"\nroute.b.client = "192.0.2.0/24"\nroute.c.client = "unix"',
+        ALLOW_LIST + 'route.b = { path = "/a/", respond.status = 403 }',
+        ALLOW_LIST + NEXT,
+        ALLOW_LIST.replace(" }", ', body_max = "1GiB" }'),
+        ALLOW_LIST.replace(" }", ', skip = "maintenance" }'),
         ADMIN + 'route.a = { path = "/admin/", client = "192.0.2.1", skip = "ip_filter" }',
         ADMIN.replace("{ path", '{ client = "10.0.0.0/8", path')
         + 'route.a = { path = "/admin/", client = "::1" }',

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from lb.config.checks.client_routes import find_false_allow_lists
 from lb.config.checks.incomplete_protection import find_incomplete_protection
 from lb.config.checks.ineffective import IneffectiveSetting
 from lb.config.checks.lint_shadowed_routes import find_misdirected_logins
@@ -20,6 +21,7 @@ def find_unsafe_settings(config: Config) -> Iterator[IneffectiveSetting]:
     """Yield the errors of a config that has passed all other cross-checks."""
     yield from find_missing_choices(config)
     yield from find_open_relay_errors(config)
+    yield from find_false_allow_lists(config.route)
     nesting = RouteNesting(config)
     yield from find_incomplete_protection(nesting)
     yield from find_lost_refusals(nesting)
