@@ -79,6 +79,8 @@ def _check_patterns(name: str, sources: list[str]) -> None:
     if not all(map(str.isprintable, sources)):
         raise ValueError(f"deny has a pattern for {name} with a control character, which no request has")
     patterns = [ValuePattern(each) for each in sources if each != "*"]
+    for each in patterns:
+        _check_syntax(name, each)
     if sum(each.needle is None for each in patterns) > EXPRESSIONS_MAX:
         raise ValueError(
             f"deny has more than {EXPRESSIONS_MAX} regular expressions for {name}; join them with |, or"
@@ -93,3 +95,15 @@ def _check_patterns(name: str, sources: list[str]) -> None:
             raise ValueError(
                 f'deny has a pattern that matches every value of {name}; remove a stray "|", or write "*"'
             )
+
+
+def _check_syntax(name: str, pattern: ValuePattern) -> None:
+    """Reject the habits of other proxies. Taken literally, such a pattern would let every crawler in."""
+    if pattern.kind is PatternKind.REGEX:
+        if pattern.text.startswith("*"):
+            raise ValueError(f'deny has "~*" for {name}; to ignore letter case, write "~(?i)" instead')
+    elif pattern.kind is not PatternKind.EXACT and ("*" in pattern.text or "|" in pattern.text):
+        raise ValueError(
+            f'deny has a pattern for {name} with "*" or "|" inside, which would be matched literally; write a'
+            ' list such as ["*One*", "*Other*"], or a regular expression such as "~One|Other"'
+        )

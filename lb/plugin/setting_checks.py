@@ -24,9 +24,10 @@ def check_readable_header(name: str) -> None:
     lower = name.lower()
     _reject_wildcard(name)
     if "_" in lower.partition("-meta-")[0]:
+        dashed = name.removeprefix("$").removeprefix("http_").replace("_", "-")  # As in nginx's variables.
         raise ValueError(
             f"plugins cannot read {name}, because headers with an underscore are removed before plugins"
-            f" run; make clients send {name.replace('_', '-')}"
+            f" run; write {dashed}, and have clients send that name"
         )
     if lower.encode() in DROPPED_FROM_REQUEST and lower not in FRAMING_HEADERS:
         raise ValueError(

@@ -22,6 +22,7 @@ WITH_FILE = SITE + 'plugins = { use = "redirect_map", file = "moved.map" }\nrout
         b"\xef\xbb\xbf/a\t/b ;\r\n\r\n",
         b"# caf\xe9\r/a /b; # caf\xe9\r",
         b"  \"/a\"   '/b';# why\n/a /b # again\n",
+        b"map $uri $new\n{\n  /a /b;\n}\n",
         b'map $request_uri $new {\n  default "";\n  /a /b;\n}\n',
     ],
 )
@@ -48,7 +49,8 @@ def test_rows_are_normalised():
         (b"/in /a\n/a /b?x\n/b /%61#y", 2, "loop"),
         (b"~^/a /b;", 1, "exact path"),
         (b"/a/* /b", 1, "exact path"),
-        (b"default /b;", 1, "exact path"),
+        (b"default /b;", 1, "no default"),
+        (b"include rows.map;", 1, "cannot include"),
         (b"/a?id=1 /b", 1, "no query"),
         (b"/100% /b", 1, "no valid request"),
         (b"/a //other.test", 1, "single /"),

@@ -96,6 +96,7 @@ def test_unused_hooks_are_not_installed() -> None:
         ({"response": {"set": {"x": "a\nb"}}}, "not allowed in a header"),
         ({"request": {"set": {"a b": "3"}}}, "not a valid header name"),
         ({"request": {"append": {"x": "a\nb"}}}, "must not contain control characters"),
+        ({"request": {"set": {"x": "$request_uri"}}}, "such as {target}"),
         ({"request": {"put": {}}}, "put"),
     ],
 )

@@ -33,9 +33,13 @@ _WORD: Final = r"""("[^"]*+"|'[^']*+'|[^\s"'#]\S*?)"""
 _ROW: Final = re.compile(rf"\s*+{_WORD}\s++{_WORD}(?:\s*+;\s*+(?:#.*)?|\s++#.*|\s*+)")
 # Blank lines, comments, and the parts of an nginx `map` that redirect nothing.
 _NO_ROW: Final = re.compile(
-    r"""\s*+(?:map\s++\$(?:request_)?uri\s++\$\w++\s*+\{|\}|(?:default\s++(?:""|''|0)|volatile)\s*+;)?"""
+    r"""\s*+(?:map\s++\$(?:request_)?uri\s++\$\w++\s*+\{?|[{}]|(?:default\s++(?:""|''|0)|volatile)\s*+;)?"""
     r"\s*+(?:#.*)?"
 )
+_DIRECTIVE_MISTAKES: Final = {
+    "default": "a table has no default; remove this line, and redirect all other paths with respond",
+    "include": "a table cannot include another file; set file to the one that has the rows",
+}
 _TARGET_START: Final = re.compile(r"/(?![/\\])|https?://[\w\[]", re.IGNORECASE)
 _VARIABLE: Final = re.compile(r"\$[{\w]|\{\w+\}")
 _UNESCAPED: Final = re.compile(r"[^!-~]+")
@@ -122,7 +126,7 @@ def parse_rows(content: bytes) -> Iterator[Row]:
         if is_garbled(found[1] + found[2] if found else text):
             raise RowError(Row("", "", number), NOT_UTF8)
         if found is None:
-            raise RowError(Row("", "", number), "write an old path, a space and its target")
+            raise RowError(Row("", "", number), "write only an old path, a space and its target")
         yield Row(_unquote(found[1]), _unquote(found[2]), number)
 
 
@@ -149,6 +153,8 @@ def build_table(rows: Iterable[Row]) -> dict[str, str]:
 
 def _check_row(row: Row) -> tuple[str, str]:
     old, new, _ = row
+    if old in _DIRECTIVE_MISTAKES:
+        raise RowError(row, _DIRECTIVE_MISTAKES[old])
     if not old.startswith("/") or old.endswith("*"):
         raise RowError(row, "the old path must be an exact path; for a pattern, use the redirect plugin")
     if "?" in old or "#" in old:

@@ -116,6 +116,17 @@ class SiteRoute(SiteHandling, RouteMatch):
         "basic_auth",
     )
 
+    @field_validator("skip", mode="before")
+    @classmethod
+    def _reject_skipped_path(cls, value: object) -> object:
+        entries = value if isinstance(value, list) else [value]
+        if any(isinstance(each, str) and each.startswith(("/", "~", "=")) for each in entries):
+            raise value_error(
+                "a route cannot skip an entry of deny, which applies before all routes",
+                "only the site can skip an entry of [site_defaults]; for exceptions, refuse with a route",
+            )
+        return value
+
     @model_validator(mode="after")
     def _require_condition(self) -> SiteRoute:
         if not (self.path or self.has_condition):

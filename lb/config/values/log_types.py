@@ -36,6 +36,11 @@ class LogOutput(FileName):
                 f"{quote_value(text)} is not one of {', '.join(self.options)}",
                 f'write "./{text}" to use a file with that name',
             )
+        if SITE_PLACEHOLDER in text:
+            raise value_error(
+                f"{SITE_PLACEHOLDER} is not replaced here, so all lines would go to one file",
+                "for a file per site, set site_output in [access_log]",
+            )
         try:
             parse_receiver(text)
         except OperatorError as error:
