@@ -35,6 +35,20 @@ backends = ["ONE", "TWO"]
 deny = "/private/"
 EXTRA
 
+[site_defaults]
+plugins = { use = "header_filter", deny.user-agent = "*Crawler*" }
+
+[site.moved]
+host = "moved.test"
+tls = false
+respond.status = 404
+plugins = { use = "redirect_map", paths."/old" = "/new" }
+
+[site.moved.route.office]
+client = "127.0.0.0/8"
+respond.status = 204
+plugins = { use = "headers", response.set.X-Target = "{target}" }
+
 [site.apps]
 runtime_hosts = { allow = "*.apps.test", own_backends = true }
 tls = false
@@ -122,6 +136,15 @@ def waiting_request(
         pool.shutdown(wait=False)
 
 
+def site_rules_hold(member: Daemon) -> bool:
+    """Whether the shared filter, the redirect table, the route by address and its placeholder all work."""
+    return (
+        member.ask("/", fields={"Host": "moved.test", "User-Agent": "A Crawler"}).status == 403
+        and get(member, "moved.test", "/old").headers["Location"] == "/new"
+        and get(member, "moved.test", "/a?b").headers["X-Target"] == "/a?b"
+    )
+
+
 class Features:
     """Puts each feature of a cluster into a state that the config file alone would not produce."""
 
@@ -153,6 +176,7 @@ class Features:
 
     def observe(self, member: Daemon) -> dict[str, object]:
         """Return what clients of `member` see of each feature."""
+        assert site_rules_hold(member)
         own = get(member, APP)
         return {
             "site": (get(member, "shop.test").status, get(member, "shop.test", "/private/a").status),
