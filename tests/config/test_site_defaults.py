@@ -100,6 +100,14 @@ def test_section_is_shown_without_secrets_and_compared(workdir):
     assert line.startswith("site.shop.deny")
 
 
+def test_change_at_the_end_of_a_long_list_is_shown(workdir):
+    patterns = [f"*Crawler{number}*" for number in range(50)]
+    text = f'[site_defaults]\nplugins = {{ use = "header_filter", deny.user-agent = {patterns} }}\n' + site()
+    old, new = (workdir.load(each).config for each in (text, text.replace("Crawler49", "Spider")))
+    changes = [line.partition("user-agent ")[2] for line in diff(old, new).changed]
+    assert changes == ['- ["*Crawler49*"]', '+ ["*Spider*"]']
+
+
 def test_section_without_sites_is_reported(workdir):
     flat = '[listener.web]\naddress = "127.0.0.1:8080"\n[upstream.app]\nbackends = "127.0.0.1:9001"\n'
     assert any("[site_defaults] is not used" in each for each in workdir.load(flat + SHARED).warnings)

@@ -177,12 +177,32 @@ def _diff_values(path: str, old: Any, new: Any) -> Iterator[tuple[str, str]]:
     elif isinstance(old, dict) and isinstance(new, dict):
         for key in old | new:
             yield from _diff_values(f"{path}.{key}", old.get(key), new.get(key))
-    elif old is None:
-        yield path, f"{path} set to {_format_value(new)}"
-    elif new is None:
-        yield path, f"{path} no longer set"
     else:
-        yield path, f"{path} {_format_value(old)} -> {_format_value(new)}"
+        yield from ((path, line) for line in _describe_replacement(path, old, new))
+
+
+def _describe_replacement(path: str, old: Any, new: Any) -> Iterator[str]:
+    if old is None:
+        yield f"{path} set to {_format_value(new)}"
+    elif new is None:
+        yield f"{path} no longer set"
+    elif _is_long_list_with_other_entries(old, new):
+        yield from _diff_entries(path, old, new)
+    else:
+        yield f"{path} {_format_value(old)} -> {_format_value(new)}"
+
+
+def _is_long_list_with_other_entries(old: Any, new: Any) -> bool:
+    """Whether quoting two lists of strings could cut off the entries in which they differ."""
+    if not all(isinstance(each, list) and all(isinstance(x, str) for x in each) for each in (old, new)):
+        return False
+    return set(old) != set(new) and any(len(_format_value(each)) > VALUE_CHARS_MAX for each in (old, new))
+
+
+def _diff_entries(path: str, old: list[str], new: list[str]) -> Iterator[str]:
+    for sign, entries, others in (("-", old, set(new)), ("+", new, set(old))):
+        if own := [each for each in entries if each not in others]:
+            yield f"{path} {sign} {_format_value(own)}"
 
 
 def _diff_tokens(old: Any, new: Any) -> Iterator[tuple[str, str]]:
