@@ -8,10 +8,12 @@ listed in its section's `planned_keys`, so that it gets a specific error.
 
 from __future__ import annotations
 
+import os
 import re
 import socket
 from collections.abc import Collection
 from functools import cache
+from pathlib import PurePath
 from typing import Annotated, Any, Literal
 
 from pydantic import (
@@ -429,6 +431,29 @@ class Config(Section):
             return not (covering.isdisjoint(own) and hosts.isdisjoint(_covering_patterns(own)))
 
         return {name for name, each in with_files.items() if each.internal or has_backends(each)}
+
+    def routes_with_php_files(self) -> set[str]:
+        """
+        Return the names of the public routes of PHP sites, and of other routes that serve the same files.
+
+        A host name for assets, or a static site in the parent directory, would otherwise publish what the
+        application has closed.
+        """
+        beside_fastcgi = self.file_routes_beside_backends(fastcgi=True)
+        if not beside_fastcgi:
+            return set()
+        directories = {
+            name: PurePath(os.path.normpath(route.files))
+            for name, route in self.route.items()
+            if route.files is not None and not route.internal
+        }
+        applications = {each for name, each in directories.items() if self.uses_fastcgi(self.route[name])}
+        around = {parent for each in applications for parent in each.parents}
+        return {
+            name
+            for name, each in directories.items()
+            if name in beside_fastcgi or each in around or not applications.isdisjoint((each, *each.parents))
+        }
 
     def runtime_split_problem(self, route: str, upstreams: Collection[str]) -> tuple[str, str] | None:
         """Return why a route's traffic must not be split among `upstreams` and a hint, or else None."""
