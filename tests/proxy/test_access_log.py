@@ -494,16 +494,16 @@ def test_formatting_error_does_not_recur_at_every_flush(tmp_path: Path, meters: 
     assert (tmp_path / "log").read_text().count("\n") == 1
 
 
-@pytest.mark.parametrize("entry", ["query", "query:token"])
+@pytest.mark.parametrize("entry", ["query", "query:email"])
 def test_a_reload_that_redacts_queries_covers_earlier_requests(
     tmp_path: Path, meters: MetricsWriter, entry: str
 ) -> None:
     log = open_log(meters, tmp_path / "access.log")
-    log.append(record(target=b"/a?token=hunter2"))
+    log.append(record(target=b"/a?email=hunter2"))
     assert b"hunter2" in log.recent_requests_json("5f1c9d")
 
     log.configure(AccessLog(output=str(tmp_path / "access.log"), redact=(entry,)), "a")
 
     assert b"hunter2" not in log.recent_requests_json("5f1c9d")
-    assert b"hunter2" not in log.json_lines([record(target=b"/a?token=hunter2")])[0]
+    assert b"hunter2" not in log.json_lines([record(target=b"/a?email=hunter2")])[0]
     log.close()

@@ -46,7 +46,8 @@ ORIGIN = ParsedType("url", parse_origin)
 )
 @click.option(
     "--host",
-    type=ParsedType("name", parse_host),
+    type=ParsedType("text", parse_host),
+    metavar="HOST",
     multiple=True,
     help="Host name for the paths that have none. Can be repeated. Defaults to the host of OLD_URL.",
 )
