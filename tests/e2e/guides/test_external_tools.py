@@ -95,7 +95,9 @@ def configure(member: Machine, addition: str) -> None:
 
 
 def status(member: Machine, client: str, path: str = "/") -> str:
-    return member.run(f"curl -s -o /dev/null -w '%{{http_code}}' --interface {client} http://127.0.0.1{path}")
+    """Return "000" if there is no response, because a ban aborts the client's requests in flight."""
+    command = f"curl -s -o /dev/null -w '%{{http_code}}' --interface {client} http://127.0.0.1{path}"
+    return member.run(command, good=False)
 
 
 def scan_and_expect_a_ban(members: list[Machine], scanner: str) -> None:
