@@ -54,6 +54,8 @@ def _sample_paths(block: Directive, base: str) -> Iterator[tuple[str, Directive]
 
 
 def _as_path(example: str, pattern: str, base: str) -> str:
+    if example.endswith("/."):  # Proxies would drop this segment, and so miss the rule for dotfiles.
+        example += "sample"
     if example.startswith(base) or (pattern.startswith("^") and example.startswith("/")):
         return example
     return base.rstrip("/") + ("" if example.startswith("/") else "/sample") + example

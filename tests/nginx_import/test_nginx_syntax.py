@@ -78,11 +78,12 @@ def test_sample_urls_reach_every_location():
         location = /up { }
         location /docs/ { location ~ \.(pdf|zip)$ { deny all; } }
         location ~ ^/item/\d+$ { }
+        location ~ /\. { deny all; }
         location @named { }
     }"""
     urls = sample_urls(parse_config(text, "a.conf"))
     assert {(each.scheme, each.port) for each in urls} == {("https", 8443)}
     assert [each.host + each.path for each in urls] == [
         *("a.test/", "a.test/up", "a.test/docs/", "a.test/docs/sample", "a.test/docs/sample.pdf"),
-        *("a.test/docs/sample.zip", "a.test/item/1", "sample.b.test/"),
+        *("a.test/docs/sample.zip", "a.test/item/1", "a.test/.sample", "sample.b.test/"),
     ]
