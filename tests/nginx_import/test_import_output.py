@@ -184,6 +184,47 @@ def test_lost_directives_are_listed_by_line_without_their_values():
     assert "hunter2" not in result.text
 
 
+def test_media_types_are_listed_only_where_a_location_sets_its_own():
+    _, result = site_of("location /uploads/ {\n types { text/plain html; } }", "types { text/html html; }")
+    assert [each.directive.line for each in result.remarks if each.directive.name == "types"] == [2]
+
+
+def test_a_password_in_the_url_of_a_backend_is_not_printed():
+    site, result = site_of("location / { proxy_pass http://ann:hunter2@127.0.0.1:8000; }")
+    assert statuses(site) == {"/": 503}
+    assert "hunter2" not in result.text
+
+
+@pytest.mark.parametrize(("content", "is_closed"), [("return 200 hello;", True), (APP, False), ("", False)])
+def test_a_refused_parameter_closes_only_a_fixed_response(content, is_closed):
+    _, result = site_of(f"location / {{ if ($arg_debug) {{ return 403; }} {content} }}")
+    assert result.closes_routes == is_closed
+
+
+def test_a_map_of_cookies_is_listed_for_its_letter_case():
+    table = "map $cookie_beta $to { default 127.0.0.1:8000; yes 127.0.0.1:8001; }"
+    _, result = site_of("location / { proxy_pass http://$to; }", table)
+    assert "only in this letter case" in result.text
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        r"rewrite ^/old\.html$ /new permanent;",
+        r"rewrite ^/(.*)/index\.html$ /$1/ permanent;",
+        "location = /index.html { return 301 $scheme://$host/; }",
+        r"rewrite ^(.*/)index\.html$ $1 permanent;",
+        "location = /index.html { expires 1h; }",
+        "if ($to) { return 301 $to; }",
+        "location = /50x.html { root /srv/errors; }",
+    ],
+)
+def test_ordinary_rules_for_pages_need_no_filter(rule):
+    _, result = site_of(f"location / {{ }} {rule}", "map $uri $to { /a/index.html /a/; /b /c; }")
+    assert "ip_filter" not in result.text
+    assert not result.closes_routes
+
+
 def test_only_the_literal_rows_of_a_large_map_become_a_redirect_map():
     rows = "".join(f"/old{n} /new{n};" for n in range(9))
     table = f"map $uri $to {{ {rows} ~^/p/(.+) /q/$1; }}"

@@ -23,7 +23,7 @@ _NEEDLESS: Final = re.compile(
     | fastcgi_(index|split_path_info) | (scgi|uwsgi)_temp_path | client_(body|header)_(buffer_size|timeout)
     | client_body_(temp_path|in_\w+) | large_client_header_buffers | send_timeout | http2\w* | quic_\w+
     | ssl_(session_\w+|dhparam|prefer_server_ciphers|stapling\w*|trusted_certificate|ecdh_curve|early_data)
-    | ssl_buffer_size | real_ip_recursive | proxy_ssl_(server_name|session_reuse) | types | default_type
+    | ssl_buffer_size | real_ip_recursive | proxy_ssl_(server_name|session_reuse) | default_type
     | map | geo | split_clients | limit_(req|conn)_zone | http | stream | server | location | upstream
     """,
     re.VERBOSE,
@@ -43,6 +43,7 @@ _HARMLESS: Final = {
     r"limit_conn|limit_rate\w*": "this limit no longer applies; see the listener's limits",
     r"limit_(req|conn)_(status|log_level|dry_run)": "Accord refuses with 429",
     r"ssl_(ciphers|protocols|conf_command)": "Accord uses modern defaults; see tls_min and tls_ciphers",
+    r"types": "files get their usual media types, unless you set types",
     r"health_check|match": "see the upstream's health",
     r"acme_\w+": "without the site's tls key, Accord obtains certificates itself",
     r"http3\w*": "HTTP/3 is experimental; see the listener's http3",
@@ -69,6 +70,8 @@ _NAMES_CACHED_MAX: Final = 1024
 
 def is_needless(directive: Directive) -> bool:
     """Whether Accord needs nothing in place of a directive."""
+    if directive.name == "types":  # In a location, it may keep browsers from running uploaded pages.
+        return directive.parent is None or directive.parent.name != "location"
     is_off = directive.args == ("off",) and not _MATTERS_WHEN_OFF.fullmatch(directive.name)
     return is_off or _NEEDLESS.fullmatch(directive.name) is not None
 

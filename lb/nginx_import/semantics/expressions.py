@@ -67,6 +67,11 @@ def literal_path(pattern: str) -> str:
     return start if pattern == f"^{escape(start)}$" else ""
 
 
+def may_single_out_pages(text: str) -> bool:
+    """Whether a path or an expression may be for HTML files, without their directories or bare names."""
+    return re.search(r"htm|index(?!\\?\.php)", text, re.IGNORECASE) is not None
+
+
 def matches_all_below(pattern: str, start: str) -> bool:
     """Whether an expression is known to match every path that begins with `start`."""
     body = pattern.removeprefix(IGNORE_CASE)

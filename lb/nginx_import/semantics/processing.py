@@ -12,10 +12,19 @@ from lb.nginx_import.semantics.conditions import (
     Comparison,
     DependsOnPathError,
     Variables,
+    map_rows,
     parse_condition,
+    row_pattern,
 )
 from lb.nginx_import.semantics.directives import UnknownDirectives, advice_if_harmless, is_needless
-from lb.nginx_import.semantics.locations import Location, LocationOrder, PathKind, PathSet, split_location
+from lb.nginx_import.semantics.locations import (
+    PASSES,
+    Location,
+    LocationOrder,
+    PathKind,
+    PathSet,
+    split_location,
+)
 from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
 from lb.nginx_import.semantics.requests import RequestClass
 from lb.nginx_import.semantics.servers import written_names
@@ -263,7 +272,7 @@ class ServerRules:
             state.if_missing = block
             return _Flow.CONTINUE
         if self._is_redirect_table(state, block, condition):
-            return _Flow.CONTINUE
+            return _Flow.CONTINUE if state.is_internal else self._redirect_index_pages(state)
         if not self._holds(state, block, condition):
             return _Flow.CONTINUE
         self.context.unknown.check(block)
@@ -272,8 +281,6 @@ class ServerRules:
         return self._run(state, block)
 
     def _holds(self, state: Processing, block: Directive, condition: Comparison) -> bool:
-        if condition.subject.startswith(("$arg_", "$cookie_")):
-            self.report.changed(block, "Accord compares the name in this letter case only")
         try:
             return state.variables.holds(block, condition)
         except UntranslatableError:
@@ -309,6 +316,19 @@ class ServerRules:
             self.report.handled.add(action)
             state.redirect_tables.append((action, table))
         return is_table
+
+    def _redirect_index_pages(self, state: Processing) -> _Flow:
+        """Give the index pages in the latest table routes, or their directories would still serve them."""
+        action, table = state.redirect_tables[-1]
+        has_files = self.server.inherited("root") or any(
+            x.name in ("root", "alias") for x in self.server.walk()
+        )
+        for row in map_rows(table) if has_files and table.args[0] == "$uri" else ():
+            is_index = "index" in row.name.lower() and expressions.may_single_out_pages(row.name)
+            if is_index and state.variables.path_matches(action, row_pattern(row)):
+                state.answer = Answer(action, int(action.args[0]), state.variables.value(row.args[0]))
+                return _Flow.STOP
+        return _Flow.CONTINUE
 
     def _rewrite(self, state: Processing, directive: Directive) -> _Flow:
         source, replacement, flag = (*directive.args, "")[:3]
@@ -347,7 +367,14 @@ def _can_be_optional(state: Processing, rewrite: Directive, *, is_redirect: bool
     if state.location.name == "server":
         return False
     if is_redirect:
-        return not state.changes
+        # Without a route of its own, a redirected page would still be served at its other URLs.
+        needs_route = (
+            state.variables.paths.kind is PathKind.PREFIX
+            and not state.location.find(*PASSES)
+            and expressions.may_single_out_pages(rewrite.args[0])
+            and (rewrite.args[2:] != ("permanent",) or "index" in rewrite.args[0].lower())
+        )
+        return not state.changes and not needs_route
     has_uri = any(each.args[0].count("/") > 2 for each in state.location.find("proxy_pass"))
     is_last = state.location.find(*_SCRIPT)[-1] is rewrite
     return rewrite.args[2:] == ("break",) and is_last and not has_uri

@@ -114,7 +114,7 @@ def _target(rules: ServerRules, state: Processing, directive: Directive, text: s
         return path.rstrip("/")
     if not _SAME_QUERY.fullmatch(rest):
         rules.report.changed(
-            directive, "the fallback gets only the client's query, and the path in REQUEST_URI"
+            directive, "the fallback lacks the added parameters, so the application must route by REQUEST_URI"
         )
     if not path.startswith(("/", "@")):
         rules.report.changed(directive, "the fallback lacks its first slash, so a missing file gets 404")

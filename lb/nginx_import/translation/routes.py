@@ -14,9 +14,10 @@ from lb.nginx_import.semantics import expressions
 from lb.nginx_import.semantics.conditions import DependsOnPathError
 from lb.nginx_import.semantics.locations import LOCATIONS_MAX, Location, PathKind, PathSet
 from lb.nginx_import.semantics.processing import ServerRules
-from lb.nginx_import.semantics.report import UntranslatableError
+from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
 from lb.nginx_import.semantics.requests import Origin, RequestClass
 from lb.nginx_import.syntax.tree import Directive
+from lb.nginx_import.translation.detours import with_any_letter_case, withholding_pages
 from lb.nginx_import.translation.drafts import Handling, RouteDraft, closed_handling
 from lb.nginx_import.translation.handling import HandlingTranslator
 from lb.nginx_import.translation.variants import Variant, find_variants
@@ -35,6 +36,8 @@ class _Section(NamedTuple):
 def translate_routes(rules: ServerRules, origin: Origin, *, knows_client: bool) -> list[RouteDraft]:
     """Return the routes of a server. Raises UntranslatableError if none of its requests can be translated."""
     sections = _Sections(rules, origin, HandlingTranslator(rules, knows_client=knows_client)).find()
+    directories = [each for each in sections if each.paths.kind is PathKind.PREFIX]
+    sections = [_without_detours(each, directories, rules.report) for each in sections]
     exact = {each.paths.text for each in sections if each.paths.kind is PathKind.EXACT}
     ranked: dict[str, _Section] = {}
     earlier: list[PathSet] = []  # Those that have become expressions.
@@ -49,6 +52,21 @@ def translate_routes(rules: ServerRules, origin: Origin, *, knows_client: bool) 
         for path, section in ranked.items()
         for each in section.variants
     ]
+
+
+def _without_detours(section: _Section, directories: list[_Section], report: ImportReport) -> _Section:
+    variants = with_any_letter_case(section.variants, section.source, report)
+    if section.paths.kind is PathKind.PREFIX or not expressions.may_single_out_pages(section.paths.text):
+        return section._replace(variants=variants)
+    around = [x.variants[0].handling for x in directories if section.paths.is_within(x.paths) is not False]
+    return section._replace(
+        variants=[
+            each._replace(
+                handling=withholding_pages(section.paths, each.handling, around, section.source, report)
+            )
+            for each in variants
+        ]
+    )
 
 
 class _Sections:

@@ -29,6 +29,7 @@ _REDIRECT: Final = {
 }
 _REWRITE: Final = {**_QUERY, "uri": r"/\1", "request_uri": r"/\1?{query}"}
 _WHOLE_PATH: Final = "^/(.*)$"
+_DIRECTORY_GROUP: Final = "^(.*/)"
 _GROUP_WITH_SLASH: Final = re.compile(r"(\(\?i\))?\^\((?:/|(?=\.\+|\.\*\)[^/]))")
 
 
@@ -156,8 +157,12 @@ def _pattern_of(directive: Directive, value: Value, rewrites: int) -> str:
 
 def _with_leading_slash(pattern: str, target: str) -> tuple[str, str]:
     """Move the path's first slash out of the first group, because Accord wants to see it in the target."""
+    if not re.match(r"(?:[^/]*//[^/]*)?\\1", target):
+        return pattern, target
+    if pattern.startswith(_DIRECTORY_GROUP):
+        return "^/(.*/|)" + pattern.removeprefix(_DIRECTORY_GROUP), target.replace("\\1", "/\\1")
     group = _GROUP_WITH_SLASH.match(pattern)
-    if group is None or not re.match(r"(?:[^/]*//[^/]*)?\\1", target):
+    if group is None:
         return pattern, target
     rest = pattern[group.end() :]
     rest = rest if group[0].endswith("/") else ".*" + rest[2:]

@@ -97,3 +97,41 @@ def test_an_imported_config_answers_as_nginx_does(tmp_path, daemon):
 
     assert [each for each in answers if each[1] != each[2]] == []
     assert {before[0] for _, before, _ in answers} == {200, 301, 401, 403, 404, 405}
+
+
+DETOURS = r"""
+map $uri $to { /mapped/index.html /login?next=$uri; /gone /new; }
+server {
+    listen 127.0.0.1:PORT;
+    root FILES;
+    if ($to) { return 302 $to; }
+    if ($arg_debug) { return 403; }
+    if ($cookie_banned = yes) { return 403; }
+    location / { rewrite ^/rewritten/index\.html$ /login redirect; }
+    location = /returned/index.html { return 302 /login?next=$uri; }
+    location = /fixed/index.html { return 302 /login; }
+    location = /proxied/index.html { proxy_pass http://127.0.0.1:UNUSED; }
+    location = /elsewhere/index.html { root FILES/open; }
+    location = /draft.html { return 302 /login?next=$uri; }
+}
+"""
+
+
+def test_no_other_spelling_avoids_an_imported_rule(tmp_path, daemon):
+    port, unused = free_ports(2)
+    taken = ["mapped", "rewritten", "returned", "fixed", "proxied", "elsewhere"]
+    for name in (*taken, "open"):
+        (tmp_path / "files" / name).mkdir(parents=True)
+        (tmp_path / "files" / name / "index.html").write_text(name)
+    (tmp_path / "files" / "draft.html").write_text("draft")
+    server = DETOURS.replace("FILES", f"{tmp_path}/files").replace("UNUSED", str(unused))
+    result = import_config(parse_config(server.replace("PORT", str(port)), "site.conf"))
+    assert not result.closes_routes, result.text
+    daemon(result.text, workers=1).start()
+
+    detours = ["/draft", *(f"/{name}/{end}" for name in taken for end in ("", "index"))]
+    assert [each for each in detours if ask(port, each).status == 200] == []
+    assert [ask(port, f"/{name}/index.html").status for name in taken[:4]] == [302] * 4
+    assert ask(port, "/open/").text == "open"
+    assert ask(port, "/open/?DEBUG=1").status == 400
+    assert ask(port, "/open/", fields={"Cookie": "Banned=yes"}).status == 400
