@@ -201,6 +201,17 @@ def test_a_refused_parameter_closes_only_a_fixed_response(content, is_closed):
     assert result.closes_routes == is_closed
 
 
+def test_a_refused_header_closes_no_fixed_response_for_a_parameter():
+    _, result = site_of("location / { if ($http_x_bot) { return 403; } if ($arg_ping) { return 200 up; } }")
+    assert not result.closes_routes
+
+
+def test_a_backend_that_the_client_names_is_closed():
+    site, result = site_of("location / { proxy_pass http://$host; }")
+    assert statuses(site) == {"/": 503}
+    assert "the backend depends on the request" in result.text
+
+
 def test_a_map_of_cookies_is_listed_for_its_letter_case():
     table = "map $cookie_beta $to { default 127.0.0.1:8000; yes 127.0.0.1:8001; }"
     _, result = site_of("location / { proxy_pass http://$to; }", table)

@@ -33,7 +33,7 @@ def with_any_letter_case(variants: list[Variant], source: Directive, report: Imp
             report.changed(
                 each.handling.rule or source, "a cookie's or parameter's name counts only in this letter case"
             )
-    refusal = next((each.handling for each in named if each.handling.refuses), None)
+    refusal = next((each.handling for each in named if _refuses_by_name(each, variants)), None)
     if refusal is None:
         return variants
     error = UntranslatableError(
@@ -43,6 +43,14 @@ def with_any_letter_case(variants: list[Variant], source: Directive, report: Imp
         each._replace(handling=closed_handling(error)) if _is_fixed_success(each.handling) else each
         for each in variants
     ]
+
+
+def _refuses_by_name(variant: Variant, variants: list[Variant]) -> bool:
+    """Whether a variant refuses requests that would pass without one of its cookies or parameters."""
+    refused = [set(x.tests) for x in variants if x.handling.refuses and x.methods in ((), variant.methods)]
+    return variant.handling.refuses and any(
+        test.key != "header" and set(variant.tests) - {test} not in refused for test in variant.tests
+    )
 
 
 def _is_fixed_success(handling: Handling) -> bool:

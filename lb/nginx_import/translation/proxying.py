@@ -30,8 +30,9 @@ def translate_proxy(rules: ServerRules, state: Processing, directive: Directive,
     starts_with_path = not rest or rest[0] in (Variable("request_uri"), Variable("uri"))
     if url is None or not (url[3] or starts_with_path):
         raise UntranslatableError(directive, "the backend depends on the request")
-    if (url[3] or "").startswith("//") and not url[1]:
-        raise UntranslatableError(directive, "nginx does not accept this URL")
+    if (url[3] or "").startswith("//") and not url[1]:  # The scheme has been taken for the host.
+        reason = "the backend depends on the request" if rest else "nginx does not accept this URL"
+        raise UntranslatableError(directive, reason)
     address, has_tls = url[2], (url[1] or "").lower().endswith("s")
     pool = translate_pool(
         address, rules.context.upstreams.get(address.lower()), rules.report, has_tls=has_tls
