@@ -431,7 +431,7 @@ def test_changes_are_listed_and_can_be_undone(view: View, fake: SampleAdmin) -> 
 
     view.click("Undo reloaded: route.api removed")
 
-    view.expect_text("#notes", "Undone: reloaded: route.api removed")
+    view.expect_text("#notes", "Undone: “reloaded: route.api removed")
     assert fake.last("POST").query == {"undo": "true"}
     view.open()
     expect(view.tab.locator("#by-class .marks line")).to_have_count(2, timeout=WAIT_TIMEOUT_MS)

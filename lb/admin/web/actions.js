@@ -3,6 +3,7 @@
 //
 // An action is { method, path, body, query, revision, timeoutMs, done }. A `revision` of 0 means that its target
 // did not exist. `done` is the message for a success, or a function that builds it from the response.
+// If the instance may spell the target differently, `changedPath` builds its path from the response.
 
 import { button, byId, make, setMessage } from "./page.js";
 import { NoTokenError, ask } from "./session.js";
@@ -56,7 +57,7 @@ async function perform(action, force = false) {
   const before = shownRevision() ?? Infinity;
   const response = await ask(url.pathname + url.search, method, body, conditionOf(revision), timeoutMs);
   const note = say([typeof done === "string" ? done : done(response), ...response.warnings ?? []].join(" "));
-  if (response.revision > before && !action.isUndo) offerUndo(note, action, response.revision);
+  if (response.revision > before && !action.isUndo) offerUndo(note, action.changedPath?.(response) ?? path, response.revision);
 }
 
 // Run a button's action. If it would leave too few backends, ask for a confirmation.
@@ -82,23 +83,23 @@ export async function act(action) {
 
 export function undo(change) {
   const [method, path, body] = change.undo;
-  const done = `Undone: ${change.text}`;
+  const done = `Undone: “${change.text}” no longer applies.`;
   return act({ method, path, body: body ?? undefined, revision: change.undo_revision, done, isUndo: true });
 }
 
-async function findUndoable({ path }, revision) {
+async function findUndoable(path, revision) {
   const { changes } = await ask(`/v1/changes?limit=${UNDO_SEARCH_MAX}`);
   // An action that changes nothing returns the revision of someone else's change.
   const isSameTarget = ([, target]) => decodeURIComponent(path).startsWith(decodeURIComponent(target.split("?")[0]));
   return changes.find((each) => each.revision === revision && each.undo && isSameTarget(each.undo));
 }
 
-async function offerUndo(note, action, revision) {
-  if (!await findUndoable(action, revision).catch(() => null)) return; // The next poll reports a failure.
+async function offerUndo(note, path, revision) {
+  if (!await findUndoable(path, revision).catch(() => null)) return; // The next poll reports a failure.
   note.lastChild.before(button("Undo", "quiet", async () => {
     note.remove();
     try {
-      const change = await findUndoable(action, revision);
+      const change = await findUndoable(path, revision);
       if (change) await undo(change);
       else say("Nothing was undone, because a later change has replaced this one.");
     } catch (error) {

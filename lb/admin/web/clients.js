@@ -106,7 +106,15 @@ function block(client) {
     submit() {
       const target = address.value.trim();
       if (!/\w/.test(target)) throw new InputError("Enter an IP address or a network, such as 203.0.113.0/24");
-      return { method: "PUT", path: pathOf(target), query: { for: lasts.value, note: note.value }, done: `${target} is blocked.` };
+      // The instance widens an IPv6 address to its network, and keeps a block that lasts longer.
+      return {
+        method: "PUT",
+        path: pathOf(target),
+        query: { for: lasts.value, note: note.value },
+        changedPath: (response) => pathOf(response.blocked_network ?? target),
+        done: ({ blocked_network: network = target, blocked_until: until }) =>
+          `${network} is blocked${until ? ` until ${time(until)}` : ""}.`,
+      };
     },
   });
 }

@@ -80,7 +80,8 @@ def block(client_: str) -> None:
     """
     response = send_write_request(api.WriteResult, "PUT", _client_block_api_path(client_))
     until = response.data.get("blocked_until")
-    print_write_result(response, f"{client_} is blocked" + (f" until {format_utc(until)}" if until else ""))
+    network = response.data.get("blocked_network", client_)
+    print_write_result(response, f"{network} is blocked" + (f" until {format_utc(until)}" if until else ""))
 
 
 @client.command()
