@@ -284,6 +284,7 @@ def backend_dict(
         "weight": backend.weight,
         "state": backend.state.value,
         "until": backend.until,
+        "temporary": list(backend.revert_to),
         "backup": backend.backup,
         "ttl": backend.ttl,
         "suspect": backend.suspect,

@@ -42,6 +42,10 @@ def describe_backend_fields(entry: BackendEntry, names: Sequence[str]) -> str:
     """Describe the new values of a backend's changed fields, for example `now has weight 3`."""
     if names == ("suspect",):
         return "is suspect (kept after a mass expiry)" if entry.suspect else "is no longer suspect"
+    if names == ("until",):
+        if entry.until is None:
+            return "no longer has a temporary change"
+        return f"now keeps its temporary change until {format_time(int(entry.until))}"
     values = {name: getattr(entry, name) for name in names}
     if "labels" in values:
         values["labels"] = " ".join(f"{label}={text}" for label, text in entry.labels.items()) or "none"

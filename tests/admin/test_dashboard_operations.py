@@ -27,7 +27,7 @@ PATIENCE_S = WAIT_TIMEOUT_MS / 1000
 # A test that changes an upstream has one of its own, with the backends x, y and z.
 UPSTREAMS = (
     *("conflict", "undo", "twice", "timed", "shares", "replaced", "bad", "recovery"),
-    *("last", "added", "place", "removed", "main", "canary"),
+    *("last", "added", "place", "removed", "main", "canary", "weighted", "lasting"),
 )
 
 
@@ -185,6 +185,52 @@ def test_timed_drain_returns_after_undo_and_can_be_extended(view: View, stage: S
     view.click("Save")
     view.expect_text("#notes", "x: weight 1, draining")
     assert stage.backend("timed")["until"] == pytest.approx(time.time() + 7200, abs=120)
+    view.expect_text("#notes", "The change of its state ends at")
+    assert "x now keeps its temporary change until" in lb(stage.here, "events").out
+
+
+def test_end_of_a_temporary_weight_is_not_shown_as_the_end_of_a_drain(view: View, stage: Stage) -> None:
+    stage.change("weighted", "for=10m", weight=4)
+    view.open("upstreams/weighted")
+
+    view.click("Drain x")
+
+    view.expect_text(row(view), re.compile(r"drain(ed|ing)\s*weight 4 until"))
+    listed = lb(stage.here, "backend", "list", "weighted").err
+    assert re.search(r"x: weight 4 until [^;]*; drain", listed)
+    assert listed.count("until") == 1
+
+
+def test_timed_drain_becomes_permanent_together_with_a_new_weight(view: View, stage: Stage) -> None:
+    stage.change("lasting", "for=10m&note=disk", state="draining")
+    view.open("upstreams/lasting")
+    view.click("Edit x")
+    field(view, "Weight").fill("7")
+    field(view, "Duration").select_option(label="until changed")
+
+    view.click("Save")
+
+    view.expect_text("#notes", "x: weight 7")
+    now = stage.backend("lasting")
+    assert (now["weight"], now["state"], now["until"]) == (7, "draining", None)
+    view.expect_text(row(view), re.compile(r"drain(ed|ing): disk\s*7"))
+
+
+@pytest.mark.parametrize(
+    ("typed", "network"), [("2001:DB8::5", "2001:db8::/64"), ("203.0.113.77/24", "203.0.113.0/24")]
+)
+def test_widened_block_is_named_and_can_be_undone(view: View, stage: Stage, typed: str, network: str) -> None:
+    view.open("clients")
+    refresh(view)
+    view.click("Block an address")
+    field(view, "Address or network").fill(typed)
+
+    view.click("Block", view.tab.get_by_role("dialog"))
+
+    view.expect_text("#notes", f"{network} is blocked until")
+    undo(view)
+    assert network not in lb(stage.here, "client", "list").out
+    assert f"{network} is blocked until" in lb(stage.here, "client", "block", typed, "--for", "5s").err
 
 
 def test_removed_backend_is_restored_with_its_labels(view: View, stage: Stage) -> None:

@@ -31,6 +31,8 @@ function editOf(seen, values, duration) {
   const changed = Object.keys(values).filter((name) => values[name] !== seen[name]);
   if (changed.length) {
     const body = Object.fromEntries(changed.map((name) => [name, values[name]]));
+    // Otherwise, a timed drain would still end, although the form says "until changed".
+    if (!duration && seen.temporary.includes("state")) body.state = values.state;
     if (duration !== KEEP) return [body, duration];
     const staysTemporary = !body.state && seen.temporary.includes("weight");
     return [body, staysTemporary ? `${Math.max(1, Math.ceil(seen.until - Date.now() / 1000))}s` : ""];
@@ -39,7 +41,13 @@ function editOf(seen, values, duration) {
     return [Object.fromEntries(seen.temporary.map((name) => [name, seen[name]])), duration];
   }
   throw new InputError(duration && !seen.until
-    ? "A duration applies only to a change of the weight or the state" : "There are no changes to save");
+    ? "A duration applies only to a change of the weight or the state"
+    : "There are no changes to save. A note needs a change of the weight, the state or the duration");
+}
+
+function describeSaved(key, { weight, state, until, temporary }) {
+  const end = until ? ` The change of its ${temporary.join(" and ")} ends at ${time(until)}.` : "";
+  return `${key}: weight ${weight}, ${state}.${end}`;
 }
 
 async function showDetails(list, upstream, backend) {
@@ -100,7 +108,7 @@ export function editBackend(upstream, latest) {
     reload,
     submit() {
       const [body, duration] = editOf(seen, { weight: Number(weight.value), state: state.value }, lasts.value);
-      const done = `${seen.key}: weight ${weight.value}, ${state.value}.`;
+      const done = ({ backend }) => describeSaved(seen.key, backend);
       return { ...targetOf(upstream, seen), method: "PATCH", body, query: { for: duration, note: note.value }, done };
     },
   });

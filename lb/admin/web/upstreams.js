@@ -253,7 +253,11 @@ function stateMore(backend) {
     return `${backend.in_flight} request${backend.in_flight === 1 ? "" : "s"} in flight`;
   }
   if (backend.replaced) return "replaced by a deploy";
-  return backend.until ? `until ${time(backend.until)}` : "";
+  if (!backend.until) return "";
+  const end = `until ${time(backend.until)}`;
+  if (backend.temporary.includes("state")) return end;
+  const fields = { weight: `weight ${backend.weight}`, backup: backend.backup ? "backup" : "no backup" };
+  return `${backend.temporary.map((name) => fields[name]).join(" and ")} ${end}`;
 }
 
 function health(backend) {

@@ -12,9 +12,9 @@ from lb.cli.toolkit.admin_client import api_path
 from lb.cli.toolkit.coverage import format_scope, missing_member_warnings
 from lb.cli.toolkit.formats import (
     format_actor,
-    format_admin_state,
     format_backend_health_on_member,
     format_backend_state,
+    format_backend_state_in_full,
 )
 from lb.cli.toolkit.options import ALL_INSTANCES
 from lb.cli.toolkit.output import format_count, format_utc
@@ -372,9 +372,7 @@ def _backend_detail_lines(
             "upstream": upstream,
             "backend": row["key"],
             "address": row["address"],
-            "state": format_admin_state(
-                format_backend_state(row), details["changed"] if details else None, row["until"]
-            ),
+            "state": format_backend_state_in_full(row, details["changed"] if details else None),
             "weight": f"{row['weight']}{', backup' if row['backup'] else ''}",
             "health": f"{row['health']}{', ejected' if row['ejected'] else ''}",
             "last check": f"{check['reason']}, at {format_utc(check['at'])}" if check else "",

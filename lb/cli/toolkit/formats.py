@@ -26,6 +26,22 @@ def format_backend_state(backend: api.Backend | api.BackendRow) -> str:
     return "drained" if backend.get("drained") else backend["state"]
 
 
+def format_backend_state_in_full(
+    backend: api.Backend | api.BackendRow, changed: api.ChangeStamp | None
+) -> str:
+    """Describe a backend's state with its author. A temporary weight does not give the state an end."""
+    state, until = format_backend_state(backend), backend["until"]
+    temporary = backend.get("temporary", ["state"])  # The previous release does not name the fields.
+    if not until or "state" in temporary:
+        return format_admin_state(state, changed, until)
+    fields = {
+        "weight": f"weight {backend['weight']}",
+        "backup": "backup" if backend["backup"] else "no backup",
+    }
+    ending = " and ".join(text for name, text in fields.items() if name in temporary)
+    return format_admin_state(f"{ending} until {format_utc(until)}; {state}", changed)
+
+
 def format_admin_state(state: str, changed: api.ChangeStamp | None, until: float | None = None) -> str:
     """Describe an administrative state, such as a backend's: its age, author, note and expiry."""
     if changed is None:
