@@ -130,6 +130,8 @@ EXPOSED = '"/team/next/" serves them without its jwt'
         (['files = "link"'], INNER, EXPOSED),
         ([OUTER], ['files = "link/team/next/"', LOGIN], EXPOSED),
         ([APP, 'route.a = { path = "/s/", files = "www/team" }'], INNER, '"/s/next/" serves them'),
+        ([OUTER, 'plugins = { use = "rewrite", add_prefix = "/team" }'], INNER, '"/next/" serves them'),
+        ([OUTER, 'plugins = { use = "rewrite", add_prefix = "/shop" }'], INNER, ""),
         ([OUTER], ['files = "www/a b"', OFFICE], '"/a%20b/" serves them without its ip_filter'),
         ([OUTER], ['files = "www/team"', f'route.a = {{ path = "/next/", {LOGIN} }}'], EXPOSED),
         ([OUTER], [APP, f'route.a = {{ path = "/x/", files = "www/team/next", {LOGIN} }}'], EXPOSED),

@@ -21,6 +21,7 @@ from lb.config.checks.route_nesting import (
 )
 from lb.config.checks.route_overlap import as_model
 from lb.config.sections.schema import Listener, Route
+from lb.http.rewriting import is_below
 from lb.http.routes.pattern_prefixes import common_start, expand_first_group
 from lb.http.routes.route_order import path_precedence
 from lb.http.routes.route_patterns import path_matches
@@ -53,10 +54,25 @@ def find_published_directories(nesting: RouteNesting) -> Iterator[IneffectiveSet
         for outer, top, is_linked in _mounts_around(public, resolve(written), written):
             if not is_other_site(outer.route, owner.route):
                 continue
-            url = outer.mount_prefix + quote(top) + directory.removeprefix(owner.mount_prefix) + "/"
+            inside = quote(top) + directory.removeprefix(owner.mount_prefix)
+            url = _url_of(outer, inside)
             is_reachable = outer.route.external_symlinks or not is_linked
-            if is_reachable and _is_visible(outer.route, top) and rules.leave_to(outer, url):
-                yield _error(outer, owner, check, url)
+            if url and is_reachable and _is_visible(outer.route, top) and rules.leave_to(outer, url):
+                yield _error(outer, owner, check, url, inside)
+
+
+def _url_of(outer: RoutePath, inside: str) -> str:
+    """Return the URL of a mount's subdirectory, or "" if `add_prefix` confines the mount to another one."""
+    for entry in outer.route.plugins:
+        added = entry.settings.get("add_prefix") if entry.use == "rewrite" else None
+        if isinstance(added, str) and (added := added.rstrip("/")):
+            top = added.removeprefix(outer.mount_prefix) if is_below(added, outer.mount_prefix) else added
+            if not inside.startswith(top + "/"):
+                return ""
+            stripped = str(entry.settings.get("strip_prefix") or "").rstrip("/")
+            start = stripped if is_below(outer.mount_prefix, stripped) else ""
+            return start + inside.removeprefix(top) + "/"
+    return outer.mount_prefix + inside + "/"
 
 
 def _whole_directories(each: RoutePath) -> list[str]:
@@ -134,8 +150,9 @@ def _covers(pattern: str | None, url: str) -> bool:
     return all(path_matches(pattern, url + each) for each in ("a", "b/c.html"))
 
 
-def _error(outer: RoutePath, owner: RoutePath, check: str, url: str) -> IneffectiveSetting:
+def _error(outer: RoutePath, owner: RoutePath, check: str, url: str, inside: str) -> IneffectiveSetting:
     closed = json.dumps(url)
+    directory = os.path.normpath((outer.route.files or "") + unquote(inside))
     if outer.route.site:
         remedy = f"add deny = {closed} to site.{outer.route.site}"
     else:
@@ -144,5 +161,5 @@ def _error(outer: RoutePath, owner: RoutePath, check: str, url: str) -> Ineffect
         ("route", outer.name, "files"),
         f"this directory contains the files of {owner.key_path}, so {closed} serves them without its {check}",
         f"{remedy}, or move those files elsewhere; if they are meant to be public here, give them a route:"
-        f" {{ path = {closed}, files = {json.dumps(outer.directory_for(unquote(url)))} }}",
+        f" {{ path = {closed}, files = {json.dumps(directory)} }}",
     )

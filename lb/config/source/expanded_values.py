@@ -104,7 +104,8 @@ def _forms(value: str) -> Iterator[str]:
 def _replace_all(text: str, replacements: Mapping[str, str]) -> str:
     """Replace in one pass and prefer the longest match, because one value can contain another."""
     found = sorted((each for each in replacements if each in text), key=len, reverse=True)
-    return re.sub("|".join(map(re.escape, found)), lambda one: replacements[one[0]], text) if found else text
+    literals = "|".join(map(re.escape, found))
+    return re.sub(literals, lambda one: replacements[one[0]], text) if found else text
 
 
 def _mask_long_parts(text: str, value: str) -> str:

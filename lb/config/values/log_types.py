@@ -59,7 +59,8 @@ class SiteLogFile(FileName):
         """Parse a path. Rollouts name sites, so a site must not choose the directory or the file's type."""
         text = FileName.parse(self, value)
         start, _, end = text.partition(SITE_PLACEHOLDER)
-        if "://" in start or re.search(r"[{}]", start) or not re.fullmatch(r"[^/{}]*[._]\w+", end):
+        has_extension = re.fullmatch(r"[^/{}]*[._][^\W_]+", end) is not None
+        if "://" in start or re.search(r"[{}]", start) or not has_extension:
             raise value_error(
                 "site_output must be a file whose name has {site} once, before a fixed extension",
                 'write a path such as "/var/log/lb/{site}.access.log"',

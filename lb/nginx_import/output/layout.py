@@ -179,7 +179,7 @@ def _site_name(site: SiteDraft) -> str:
 
 def _route_name(group: list[RouteDraft]) -> str:
     route = group[0]
-    path = "all" if len(group) > 1 else re.sub(r"\(\?\w*[:)]|\\[a-zA-Z]|\[[^]]*\]", "", route.path)
+    path = "all" if len(group) > 1 else re.sub(r"\(\?\w*[:)]|\\[a-zA-Z]|\[[^][]*\]", "", route.path)
     is_slash = route.path.startswith("=") and route.source.args[-1:] == (route.path[1:] + "/",)
     words = [*re.findall("[A-Za-z0-9]+", path)[:3], *(["slash"] * is_slash), *route.methods[:1]]
     default = {"=/": "home", "/": "root"}.get(route.path, "pattern")

@@ -26,7 +26,7 @@ _SYNONYMS: Final = {"document_uri": "uri", "query_string": "args"}
 _KEYS: Final = {"http": "header", "cookie": "cookie", "arg": "query"}
 _WHOLE_PATH: Final = re.compile(r"\^?\(/?\.[*+]\)\$?")
 # With these, an expression for `$request_uri` could depend on the query or on percent-encoding.
-_BEYOND_PATH: Final = re.compile(r"(?<!\\)\.[*+{]|\[\^|\\[SWD?]|\[[^]]*\?|%")
+_BEYOND_PATH: Final = re.compile(r"(?<!\\)\.[*+{]|\[\^|\\[SWD?]|\[[^][]*\?|%")
 _MAP_OPTIONS: Final = ("default", "hostnames", "volatile")
 
 

@@ -64,7 +64,7 @@ _TRANSLATED: Final = re.compile(
     re.VERBOSE,
 )
 # Switching off any other feature leaves what Accord does anyway.
-_MATTERS_WHEN_OFF: Final = re.compile(r"\w+_pass_request_\w+|include|access_log|merge_slashes")
+_MATTERS_WHEN_OFF: Final = re.compile(r"[a-z]+_pass_request_[a-z]+|include|access_log|merge_slashes")
 _NAMES_CACHED_MAX: Final = 1024
 
 

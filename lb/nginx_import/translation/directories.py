@@ -20,7 +20,7 @@ _SCRIPT_FILENAME: Final = re.compile(
     r"(\$document_root|\$realpath_root|/[^$]*?)/?(\$fastcgi_script_name|/[^/$]+)"
 )
 _SCRIPT_EXTENSIONS: Final = re.compile(r"\.\((?:\?:)?(?:(?:php[0-9]?|phtml|phar)\|?)+\)")
-_OTHER_CHOICE: Final = re.compile(r"\((?:(?!php)[^()])*\|(?:(?!php)[^()])*\)")
+_OTHER_CHOICE: Final = re.compile(r"\((?:(?!php)[^()|])*\|(?:(?!php)[^()])*\)")
 # Accord sets these variables itself.
 _CGI_VARIABLES: Final = re.compile(
     r"SCRIPT_(FILE)?NAME|QUERY_STRING|REQUEST_(METHOD|URI|SCHEME)|CONTENT_(TYPE|LENGTH)|DOCUMENT_(URI|ROOT)"

@@ -13,7 +13,7 @@ from lb.nginx_import.syntax.tree import Directive
 _OWN_FILE: Final = re.compile(
     r"\$uri(/|\.html|/index\.(html?|php))?|\$\{uri\}(/|\.html)?|\$fastcgi_script_name"
 )
-_NEVER_EXISTS: Final = re.compile(r"|_|/dev/null|/?(non|not|does)[\w-]*exist\w*", re.IGNORECASE)
+_NEVER_EXISTS: Final = re.compile(r"|_|/dev/null|/?(non|not|does)(?>[\w-]*?exist)\w*", re.IGNORECASE)
 _TARGET: Final = re.compile(r"([^?$]*)(.*)", re.DOTALL)
 _SAME_QUERY: Final = re.compile(r"(\?|\$is_args)\$(args|query_string)|")
 

@@ -119,7 +119,7 @@ def _compared_hosts(server: Directive) -> list[str]:
     return [
         x[1]
         for each in conditions
-        if (x := re.search(r"\$\S+ !?= ([a-z0-9][a-z0-9_.-]*) ?\)", each)) and "host" in each
+        if (x := re.search(r"\$[^\s$]+ !?= ([a-z0-9][a-z0-9_.-]*) ?\)", each)) and "host" in each
     ]
 
 

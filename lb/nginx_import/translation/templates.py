@@ -85,9 +85,8 @@ def table_redirects(
     for row in rows:
         if row.args[0] in ("", "0"):
             raise UntranslatableError(table, "a table of redirects with exceptions has no translation")
-        if table.args[0] == "$request_uri" and re.search(
-            r"%|\\\?" if row.name[0] == "~" else "[%?]", row.name
-        ):
+        question_mark = "\\?" if row.name[0] == "~" else "?"
+        if table.args[0] == "$request_uri" and ("%" in row.name or question_mark in row.name):
             report.lost(row, "Accord's redirects match only the decoded path")
             continue
         if is_large and _is_literal_row(row):
