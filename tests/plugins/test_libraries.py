@@ -22,7 +22,8 @@ URL = "http://127.0.0.1:9/"
 
 def test_every_library_of_a_builtin_plugin_is_a_required_dependency() -> None:
     imports = re.compile(r'(?:^import |^from (?=\S+ import )|(?:library|import_module)[(,] ?")(\w+)', re.M)
-    modules = {name for file in PLUGIN_DIR.glob("*.py") for name in imports.findall(file.read_text())}
+    files = [*PLUGIN_DIR.glob("*.py"), *(PLUGIN_DIR.parent / "lb/builtin").rglob("*.py")]
+    modules = {name for file in files for name in imports.findall(file.read_text())}
     modules -= {*sys.stdlib_module_names, "lb", "yarl"}  # aiohttp requires yarl.
     project = tomllib.loads((PLUGIN_DIR.parent / "pyproject.toml").read_text())["project"]
     required = {each.partition(">")[0] for each in project["dependencies"]}
