@@ -7,7 +7,7 @@ import random
 from typing import Final
 
 from proxying.edge_traffic import configs
-from proxying.edge_traffic.browser import HOST, Script, http2_script, visit
+from proxying.edge_traffic.browser import Script, http2_script, visit
 
 SITES: Final = 50
 SITE_LOGS: Final = "site-logs"
@@ -16,7 +16,8 @@ SITE_ROWS: Final = (*TABLE_SIZES, SITE_LOGS)
 
 
 def _hosts(row: str) -> list[str]:
-    return [f"s{number}.example.com" for number in range(SITES)] if row == SITE_LOGS else [HOST]
+    # No site has the host of the readiness check, which the other listeners would then refuse.
+    return [f"s{number}.example.com" for number in range(SITES if row == SITE_LOGS else 1)]
 
 
 def scripts(row: str, users: int, requests: int) -> list[Script]:
