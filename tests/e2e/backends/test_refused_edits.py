@@ -92,7 +92,7 @@ def test_a_watched_file_that_was_refused_is_applied_once_the_command_has_ended(
     assert lb(one, "backend", "enable", "shop", backends[0].address).status == 0
 
     until(lambda: config()["generation"] == 2, "the unchanged file is applied on a retry")
-    assert not config()["error"]
+    until(lambda: not config()["error"], "the end of that reload")
 
 
 @pytest.mark.parametrize("name", ["shop", "store"])
