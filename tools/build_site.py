@@ -30,7 +30,7 @@ PAGES = WORK / "docs"
 SITE = ROOT / "out/site"
 LINK = re.compile(r"(?<=\]\()[^)#\s:]+(?=[)#])")
 NAV_LINK = re.compile(r"^- \[(.+?)\]\((.+?)\)", re.MULTILINE)
-CONTRIBUTOR_PAGES = (DOCS / "architecture.md", DOCS / "internals", DOCS / "decisions")
+CONTRIBUTOR_PAGES = (DOCS / "architecture.md", DOCS / "design")
 KEYWORDS = ROOT / "tools/search_keywords.toml"
 EQUIVALENTS = DOCS / "reference/other-proxies.md"
 SETTINGS = """

@@ -44,7 +44,7 @@ from proxying.tcp import build_configs, format_cells, start, table_header
 
 SIZES = {"1k": 1 << 10, "64k": 1 << 16, "1m": 1 << 20}
 HTTP3_ONLY = 31
-CADDY_VERSION_MIN = (2, 11)  # docs/decisions/0121 compares with this version.
+CADDY_VERSION_MIN = (2, 11)  # docs/design/decisions/0121 compares with this version.
 BACKEND = """{head}
 http {{
   {temp_paths}

@@ -2,7 +2,7 @@
 Finds the commands that an edited config would undo for requests that it still serves.
 
 State belongs to the name of its upstream, site or route, and a new name gets none of it. An edit is therefore
-judged by its effect on requests. `docs/reference/edits-and-commands.md` has the rule for operators.
+judged by its effect on requests. `docs/reference/changes.md` has the rule for operators.
 """
 
 from __future__ import annotations

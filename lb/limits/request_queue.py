@@ -2,7 +2,7 @@
 The order in which a worker that has fallen behind serves its clients.
 
 Clients that have recently been served the least go first. A heavy client therefore gets all the capacity
-that nobody else wants, and no more, however many connections it has (docs/decisions/0115).
+that nobody else wants, and no more, however many connections it has (docs/design/decisions/0115).
 Times are monotonic time in seconds.
 """
 

@@ -2,7 +2,7 @@
 Stateless resets, which tell a client that its QUIC connection no longer exists (RFC 9000 10.3).
 
 A reset reveals the token with which anyone can end that connection. All processes of an instance share the
-key, so none may reset a connection that another could hold (RFC 9000 21.11). See docs/decisions/0121.
+key, so none may reset a connection that another could hold (RFC 9000 21.11). See docs/design/decisions/0121.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@ Connection IDs, and the BPF program that uses them to deliver each QUIC packet t
 
 The UDP sockets of an address form a SO_REUSEPORT group. A connection ID starts with the index of its
 socket in that group, so a connection stays with its worker if the client's address changes, and during
-an upgrade. See docs/decisions/0121.
+an upgrade. See docs/design/decisions/0121.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Decides whether a config file's backend list replaces the cluster's list, by com
 The members get each file at different times, and may miss some. A member therefore sends an edited list
 with the version of the cluster's list that it last loaded. If that is still the current version, the whole
 list is applied, and otherwise none of it. Contents cannot take the place of versions, because a list may
-change and then change back. `docs/reference/backend-lists.md` has the rules for operators.
+change and then change back. `docs/reference/changes.md` has the rules for operators.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 Replicated tables: rows by key, with shared rules for writes, limits, revisions and restores.
 
 A table's module declares its row type, its `Table` and its commands, and `state.Registry` has a field
-for its rows. `client_blocks` is a short example, and docs/internals/development.md has the recipe.
+for its rows. `client_blocks` is a short example, and docs/design/development.md has the recipe.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 A seeded simulation of deploys with the default steps, which the real `analyze` decides.
 
 The clients' request rates, failure rates and latencies are log-normal, so a few clients dominate.
-This command prints the table in `docs/decisions/0120-deploys.md`, and takes several minutes:
+This command prints the table in `docs/design/decisions/0120-deploys.md`, and takes several minutes:
 
     PYTHONPATH=tests python -m balance.deploy_simulation
 """

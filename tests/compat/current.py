@@ -64,7 +64,7 @@ STABLE_HELPERS = ("follow", "normalise_setting_path", "read_file")  # In `lb.plu
 RECORD = Path(__file__).with_name("recorded.txt")
 HEADER = """\
 # The stable interfaces of 1.0. `make -f tools/Makefile compat-list` only adds lines.
-# Deleting a line withdraws a promise: see "Changing a stable interface" in docs/internals/development.md.
+# Deleting a line withdraws a promise: see "Changing a stable interface" in docs/design/development.md.
 """
 ADVICE = """
 Operators rely on these interfaces, so restore them. If the change is deliberate, delete their lines from

@@ -109,6 +109,6 @@ def test_flat_routes_are_allowed_only_under_their_own_heading() -> None:
 
 
 def test_the_navigation_leaves_out_contributors_pages() -> None:
-    index = "## Guides\n- [A](guides/a.md)\n- [B](architecture.md)\n## Internals\n- [C](internals/c.md)\n"
+    index = "## Guides\n- [A](guides/a.md)\n- [B](architecture.md)\n## Internals\n- [C](design/c.md)\n"
 
     assert build_site.navigation(index) == ['{ "Guides" = [{ "A" = "guides/a.md" }] }']

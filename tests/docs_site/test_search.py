@@ -77,4 +77,4 @@ def test_contributors_pages_are_not_in_the_search(tab: Tab, term: str) -> None:
     pages = search(tab, term)
 
     assert pages
-    assert [page for page in pages if page.startswith(("architecture", "internals/", "decisions"))] == []
+    assert [page for page in pages if page.startswith(("architecture", "design/"))] == []

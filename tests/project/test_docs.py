@@ -206,7 +206,7 @@ def test_fragments_are_named_for_their_section() -> None:
 
 
 def test_decision_numbers_are_unique() -> None:
-    numbers = [path.name[:4] for path in (ROOT / "docs/decisions").glob("[0-9]*.md")]
+    numbers = [path.name[:4] for path in (ROOT / "docs/design/decisions").glob("[0-9]*.md")]
 
     assert sorted(numbers) == sorted(set(numbers))
 
@@ -222,7 +222,7 @@ def mentioned_decisions(text: str) -> set[int]:
     ("text", "numbers"),
     [
         ("(decision 5).", {5}),
-        ("See docs/decisions/0121.", {121}),
+        ("See docs/design/decisions/0121.", {121}),
         ("# see Decision\n    # 13", {13}),
         ("Decisions [1](a.md), [2](b.md) and 3", {1, 2, 3}),
         ("decisions 1 to 6, ADR-0015, decision record no. 19, decision #25", {1, 6, 15, 19, 25}),
@@ -237,7 +237,7 @@ def test_decisions_are_recognised_in_any_spelling(text: str, numbers: set[int]) 
 
 @pytest.mark.needs("git")
 def test_every_mentioned_decision_exists() -> None:
-    records = {path.name for path in (ROOT / "docs/decisions").glob("[0-9]*.md")}
+    records = {path.name for path in (ROOT / "docs/design/decisions").glob("[0-9]*.md")}
     numbers = {int(name[:4]) for name in records}
     listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=False)
     if not listed.stdout:

@@ -2,7 +2,7 @@
 Records the registry's disk and wire formats in `recorded.json`.
 
 `make -f tools/Makefile compat-list` adds new entries but leaves changed ones, so `test_recorded` keeps
-failing. An intended change needs a new data format; see docs/internals/formats.md.
+failing. An intended change needs a new data format; see docs/design/formats.md.
 """
 
 from __future__ import annotations

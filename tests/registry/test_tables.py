@@ -1,4 +1,4 @@
-"""The rules that all tables share, tested with a table that follows docs/internals/development.md."""
+"""The rules that all tables share, tested with a table that follows docs/design/development.md."""
 
 from __future__ import annotations
 

@@ -54,7 +54,7 @@ class Bounds(NamedTuple):
     steps: float = inf
 
 
-# docs/internals/consensus.md lists these bounds.
+# docs/design/consensus.md lists these bounds.
 ONE_ELECTION = Bounds(voters=3, learners=0, elections=1, changes=2)
 NO_ELECTION = Bounds(voters=3, learners=1, elections=0, changes=2)
 TWO_ELECTIONS = Bounds(voters=3, learners=0, elections=2, changes=2, steps=6)

@@ -125,7 +125,7 @@ class Drills:
         victim.launch()
 
     def _rejoin(self, victim: Instance) -> None:
-        """Rejoin as described in docs/guides/backup-and-recovery.md."""
+        """Rejoin as described in docs/guides/running.md."""
         shutil.rmtree(victim.data_dir / LOG)
         self._start_empty(victim)
 

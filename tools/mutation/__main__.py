@@ -1,4 +1,4 @@
-"""Run the mutation tests of an area or a module; see docs/internals/development.md."""
+"""Run the mutation tests of an area or a module; see docs/design/development.md."""
 
 from __future__ import annotations
 

@@ -214,7 +214,7 @@ In a template, attempts are written as `backend:duration_ms:outcome` and separat
 
 ## TCP connections
 
-Accord writes one line for each [TCP connection](../guides/tcp.md), when the connection ends.
+Accord writes one line for each [TCP connection](../guides/protocols.md), when the connection ends.
 `host` is the TLS server name (SNI) if Accord read one, and `path` and `query` are empty.
 `bytes_in` counts the bytes received from the client, and `bytes_out` counts those received from the backend.
 `status` is 200 if Accord connected to a backend, whatever happened afterwards.

@@ -13,7 +13,7 @@ INTRODUCTION: Final = """\
 
 <!-- Generated from lb/telemetry/alarm_kinds.py by `make docs`. Do not edit. -->
 
-[Alarms and notifications](../guides/notifications.md) explains how to receive messages.
+[Alarms and notifications](../guides/monitoring.md) explains how to receive messages.
 NAME stands for the alarm's subject: an instance, unless the description says otherwise.
 The last column says how long an alarm must last before Accord sends it to the webhook.
 

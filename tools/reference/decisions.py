@@ -1,10 +1,10 @@
-"""Generate docs/decisions/README.md, the index of the decision records."""
+"""Generate docs/design/decisions/README.md, the index of the decision records."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-PAGE = Path(__file__).parents[2] / "docs/decisions/README.md"
+PAGE = Path(__file__).parents[2] / "docs/design/decisions/README.md"
 INTRODUCTION = """\
 # Design decisions
 

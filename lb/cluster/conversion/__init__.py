@@ -1,1 +1,1 @@
-"""Converts the data of earlier formats, once. See "Earlier formats" in docs/internals/formats.md."""
+"""Converts the data of earlier formats, once. See "Earlier formats" in docs/design/formats.md."""

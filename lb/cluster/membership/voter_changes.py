@@ -3,7 +3,7 @@ Decide which member the leader promotes or demotes next. This module does no I/O
 
 The votes spread over the zones, and otherwise return to the members that `cluster.members` lists. If a voter
 has been silent, or has stored nothing, for `VOTER_ABSENCE_S`, a healthy learner takes its vote. Only members
-with the role "auto" take part. docs/internals/consensus.md explains the order of the steps, and why they are
+with the role "auto" take part. docs/design/consensus.md explains the order of the steps, and why they are
 safe.
 """
 

@@ -5,7 +5,7 @@ Length-prefixed framing for peer connections. This module does no I/O.
 
 Integers are little-endian. TLS provides confidentiality and integrity for the stream.
 
-`connection` interprets the frames, and docs/internals/formats.md specifies their bodies.
+`connection` interprets the frames, and docs/design/formats.md specifies their bodies.
 """
 
 from __future__ import annotations

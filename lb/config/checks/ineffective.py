@@ -2,7 +2,7 @@
 Finds settings that are valid on their own, but have no effect in combination with other settings.
 
 Such a setting is an error, because the behaviour that it asks for would silently not happen. Four
-cases are harmless and are accepted (see docs/decisions/0068-accepted-settings-have-an-effect.md):
+cases are harmless and are accepted (see docs/design/decisions/0068-accepted-settings-have-an-effect.md):
 
 - The setting has its default value, as in the output of `lb config show`.
 - An upstream inherits the setting from `[upstream_defaults]`.

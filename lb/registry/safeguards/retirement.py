@@ -3,7 +3,7 @@ Keeps a late edit of the config file from undoing a deploy.
 
 Until a file has caught up with an upstream's deploys, no edit brings back an address that they retired.
 A file has caught up when an edit lists the deployed backends, and no retired address. Accord then forgets
-the retired addresses, so a revert applies. `docs/reference/backend-lists.md` has the rules for operators.
+the retired addresses, so a revert applies. `docs/reference/changes.md` has the rules for operators.
 """
 
 from __future__ import annotations

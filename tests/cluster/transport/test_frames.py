@@ -40,7 +40,7 @@ def read(*pieces: bytes) -> tuple[Frames, str]:
 
 
 def test_frame_bytes_match_the_protocol_reference() -> None:
-    """These bytes are specified in docs/internals/formats.md."""
+    """These bytes are specified in docs/design/formats.md."""
     assert encode_frame(17, b"hi") == b"\x03\0\0\0\x11hi"
 
 

@@ -63,7 +63,7 @@ def test_both_sides_learn_the_identity_of_the_other(mode: AuthMode) -> None:
 
 
 def test_handshake_bytes_match_the_protocol_reference() -> None:
-    """These bytes are specified in docs/internals/formats.md, and must not change."""
+    """These bytes are specified in docs/design/formats.md, and must not change."""
     a, b = replace(A, feature_level=1), replace(B, feature_level=1)
     initiator, responder = ClientHandshake(side(a, NEW)), ServerHandshake(side(b, NEW), SHOWN)
     hello = initiator.build_hello(ConnectionPurpose.LINK, SHOWN)

@@ -54,7 +54,7 @@ from lb.discovery.guards.admin_address_guard import AdminEndpointTracker
 from lb.registry import values
 from lb.support.sanitize import sanitize
 
-REFERENCE = Path(__file__).parents[3] / "docs/internals/formats.md"
+REFERENCE = Path(__file__).parents[3] / "docs/design/formats.md"
 # Parallel test processes import modules in different orders, but must collect the same list.
 CALLS: list[Any] = sorted(
     (each for each in Call.__subclasses__() if each.__module__.startswith("lb.")),

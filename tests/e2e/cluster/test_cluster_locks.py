@@ -19,7 +19,7 @@ from e2e.conftest import config_of
 from harness.daemons.cluster import Cluster, Instance, running
 from harness.daemons.daemon import Backend, HttpResponse, until
 
-DOCS = Path(__file__).parents[3] / "docs/guides/locks.md"
+DOCS = Path(__file__).parents[3] / "docs/guides/clustering.md"
 WAIT_TIMEOUT_S = 90.0
 
 

@@ -15,20 +15,19 @@ from harness.daemons.cluster import Cluster, Instance
 from harness.daemons.daemon import ROOT, TOKEN, WAIT_TIMEOUT_S
 from harness.tested_build import IMPORT_PATH
 
-PAGES = ("guides/locks", "guides/clustering", "guides/backup-and-recovery")
+PAGES = ("guides/clustering", "guides/clustering", "guides/running")
 # Other tests run the commands on these pages, which cannot share one setup.
 ELSEWHERE = {
     "README.md": "tests/docs_site/test_recording.py",  # test_demo.py runs those for the demo.
     "docs/guides/caching.md": "tests/e2e/cluster/test_cluster_purges.py",
-    "docs/guides/service-discovery.md": "tests/e2e/cluster/test_cluster_leases.py",
+    "docs/guides/backends.md": "tests/e2e/cluster/test_cluster_leases.py",
     "docs/start/first-site.md": "tests/e2e/guides/test_first_hour.py",
     "docs/start/cluster.md": "tests/e2e/guides/test_first_hour.py",
-    "docs/start/production.md": "tests/e2e/guides/test_first_hour.py",
+    "docs/guides/production.md": "tests/e2e/guides/test_first_hour.py",
     "docs/start/release.md": "tests/e2e/guides/test_first_hour.py",
-    "docs/guides/external-stores.md": "tests/e2e/cluster/test_cluster_stores.py",
-    "docs/guides/customer-domains.md": "tests/e2e/tls/test_host_certificates.py",
-    "docs/guides/troubleshooting.md": "tests/e2e/monitoring/test_slow_requests.py",
+    "docs/guides/clustering.md": "tests/e2e/cluster/test_cluster_stores.py",
     "docs/guides/tls.md": "tests/e2e/tls/test_acme.py",
+    "docs/guides/troubleshooting.md": "tests/e2e/monitoring/test_slow_requests.py",
 }
 COMMANDS = re.compile(r"^```(?:sh|console)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 SITE = """

@@ -24,7 +24,7 @@ from harness.daemons.programs import lb
 from harness.daemons.tcp_servers import run
 from harness.needs import program
 
-GUIDE = (ROOT / "docs/guides/timeouts-and-limits.md").read_text()
+GUIDE = (ROOT / "docs/guides/limits.md").read_text()
 [PASSWORD_PLUGINS] = re.findall(r'^plugins = \["login_limit".*', GUIDE, re.M)
 FORM_LIMIT = '{ use = "login_limit", rate = "1/h", burst = 2, success = [302] }'
 SITE = '[listener.web]\naddress = "127.0.0.1:{port}"\n[site.a]\nhost = "*"\ntls = false\n'

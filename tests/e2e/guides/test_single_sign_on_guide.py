@@ -13,7 +13,7 @@ from e2e.conftest import Shared
 from harness.daemons.daemon import ROOT
 from harness.sso import Answer, Browser, Call, Provider, echo_headers, running_provider, stand_in
 
-PAGE = (ROOT / "docs/guides/single-sign-on.md").read_text()
+PAGE = (ROOT / "docs/guides/access.md").read_text()
 ONE_SITE, SUBDOMAINS, OAUTH2_PROXY, *_ = re.findall(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 
 

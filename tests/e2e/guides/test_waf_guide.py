@@ -19,7 +19,7 @@ from harness.waiting import until
 
 pytestmark = [pytest.mark.long("needs ModSecurity"), pytest.mark.needs("nginx", "curl")]
 
-PAGE = (ROOT / "docs/guides/waf.md").read_text()
+PAGE = (ROOT / "docs/guides/access.md").read_text()
 EXAMPLES = dict(re.findall(r"^```(\w+)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
 [GIT_ROUTE] = re.findall(r"`(route\.git = .*?)`", PAGE)
 MODULE = "/usr/lib/nginx/modules/ngx_http_modsecurity_module.so"

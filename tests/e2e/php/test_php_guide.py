@@ -29,7 +29,7 @@ pytestmark = [
 
 GUIDE = (ROOT / "docs/guides/php.md").read_text()
 RECIPES = {name: text for text, name in re.findall(r"^```toml\n(\[site\.(\w+)\].*?)^```", GUIDE, re.M | re.S)}
-LIMITS_GUIDE = (ROOT / "docs/guides/timeouts-and-limits.md").read_text()
+LIMITS_GUIDE = (ROOT / "docs/guides/limits.md").read_text()
 RECIPES["logins"] = re.findall(r"^```toml\n(\[site\.wordpress\].*?)^```", LIMITS_GUIDE, re.M | re.S)[0]
 RECIPES["installer"] = RECIPES["wiki"].replace("scripts = [", 'scripts = ["/mw-config/", ')
 RECIPES["network"] = (

@@ -23,7 +23,7 @@ from harness.needs import program
 from harness.sso import Answer, Call, stand_in
 from harness.wire.tls import PEM_FILES
 
-GUIDE = (ROOT / "docs/guides/single-sign-on.md").read_text()
+GUIDE = (ROOT / "docs/guides/access.md").read_text()
 ONE_SITE, SUBDOMAINS, OAUTH2_PROXY, *_ = re.findall(r"^```toml\n(.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
 [OAUTH2_PROXY_COMMAND] = re.findall(r"^```bash\n(.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
 TLS_LISTENER = '[listener.web]\naddress = "127.0.0.1:{port}"\ntls = true\n'

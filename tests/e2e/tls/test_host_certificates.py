@@ -104,7 +104,7 @@ def test_restore_onto_a_new_machine_needs_no_orders(
 @pytest.mark.heavy
 def test_guide_works_as_written(web: Web, daemon: Make, backends: list[Backend], tmp_path: Path) -> None:
     """Only the addresses and the CA differ from the guide. `www.example.net` points elsewhere at first."""
-    page, root = ROOT / "docs/guides/customer-domains.md", web.authority.root()
+    page, root = ROOT / "docs/guides/tls.md", web.authority.root()
     for name in ("edge.example.com", "shop.example.org", "store.example.net"):
         web.lead(name)
     web.lead("www.example.net", "127.0.0.9")

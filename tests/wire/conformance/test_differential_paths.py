@@ -53,7 +53,7 @@ app.add_url_rule("/", "d", lambda: "other")
 app.add_url_rule("/<path:tail>", "e", lambda tail: "other")
 """
 # Rejected because some backends decode them; see
-# docs/decisions/0013-ambiguous-paths-are-rejected.md.
+# docs/design/decisions/0013-ambiguous-paths-are-rejected.md.
 SLASHES: Final = ("/admin%2Fx", "/admin%2fx", "/%2Fadmin/x")
 AMBIGUOUS: Final = (
     "/admin%2Fx", "/admin%2fx", "/%2Fadmin/x", "/a%2F..%2Fadmin/x", "/a/..%2Fadmin/x",
