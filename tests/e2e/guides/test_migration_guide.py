@@ -1,4 +1,4 @@
-"""The equivalent configs in the migration guide and in its reference page behave the same."""
+"""The equivalent configs on the reference page about other proxies behave the same."""
 
 from __future__ import annotations
 
@@ -18,15 +18,14 @@ from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, Backend, HttpResponse, 
 from harness.daemons.programs import lb
 from harness.needs import program
 
-GUIDE = (ROOT / "docs/guides/migrating.md").read_text()
 REFERENCE = (ROOT / "docs/reference/other-proxies.md").read_text()
 HOST = {"Host": "shop.example.com"}
 SERVERS = {"10.0.0.11": "p1", "10.0.0.12": "p2", "10.0.0.21": "a1", "10.0.0.22": "a2"}
 
 
-def configs_for(kind: str, servers: dict[str, Backend], page: str = REFERENCE) -> list[str]:
+def configs_for(kind: str, servers: dict[str, Backend]) -> list[str]:
     """Return the page's configs of one kind, with real addresses substituted."""
-    text = "\0".join(re.findall(rf"^```{kind}\n(.*?)^```", page, re.MULTILINE | re.DOTALL))
+    text = "\0".join(re.findall(rf"^```{kind}\n(.*?)^```", REFERENCE, re.MULTILINE | re.DOTALL))
     for address, backend in servers.items():
         text = text.replace(f"{address}:80", backend.address)
     return text.split("\0")
@@ -71,7 +70,7 @@ def test_nginx_behaves_the_same(daemon: Make, servers: dict[str, Backend], tmp_p
         f"daemon off; master_process off; pid {tmp_path}/pid; error_log stderr;\n"
         f"events {{}}\nhttp {{ access_log off; port_in_redirect off;\n{site}}}\n"
     )
-    text, _ = configs_for("toml", servers)
+    text, _, _ = configs_for("toml", servers)
     ours = daemon(text.replace('":80"', '"127.0.0.1:{port}"'))
 
     with running(program("nginx"), "-c", nginx, "-p", tmp_path):
@@ -83,9 +82,10 @@ def test_nginx_behaves_the_same(daemon: Make, servers: dict[str, Backend], tmp_p
 def test_haproxy_behaves_the_same(daemon: Make, servers: dict[str, Backend], tmp_path: Path) -> None:
     [port] = free_ports(1)
     haproxy, urls = tmp_path / "haproxy.cfg", tmp_path / "urls"
-    [text] = configs_for("haproxy", servers, GUIDE)
+    [text] = configs_for("haproxy", servers)
     haproxy.write_text(text.replace("bind :80", f"bind 127.0.0.1:{port}").replace("inter 2s", "inter 100ms"))
-    text = configs_for("toml", servers, GUIDE)[-1].replace('"2s"', '"100ms"')
+    _, text, _ = configs_for("toml", servers)
+    text = text.replace('"2s"', '"100ms"')
     ours = daemon('[listener.web]\naddress = "127.0.0.1:{port}"\n' + text, workers=1).start()
     urls.write_text("/\n/old\n/api/x\n/apis\n")
 
@@ -107,7 +107,7 @@ def test_haproxy_behaves_the_same(daemon: Make, servers: dict[str, Backend], tmp
 
 
 def test_examples_of_common_site_features_work(daemon: Make, servers: dict[str, Backend]) -> None:
-    _, text = configs_for("toml", servers)
+    _, _, text = configs_for("toml", servers)
     plain = text.replace("[site.main]\n", "[site.main]\ntls = false\n")
     ours = daemon('[listener.web]\naddress = "127.0.0.1:{port}"\n' + plain)
     ours.start()

@@ -1,4 +1,4 @@
-"""The recipes in the PHP guide, with Debian's packages of the applications."""
+"""The documented configs for PHP, with Debian's packages of the applications."""
 
 from __future__ import annotations
 
@@ -27,8 +27,9 @@ pytestmark = [
     pytest.mark.needs("root", "php-fpm", "mariadbd"),
 ]
 
-GUIDE = (ROOT / "docs/guides/php.md").read_text()
-RECIPES = {name: text for text, name in re.findall(r"^```toml\n(\[site\.(\w+)\].*?)^```", GUIDE, re.M | re.S)}
+PAGES = ("guides/php.md", "guides/recipes.md", "reference/files.md")
+DOCS = "".join((ROOT / "docs" / page).read_text() for page in PAGES)
+RECIPES = {name: text for text, name in re.findall(r"^```toml\n(\[site\.(\w+)\].*?)^```", DOCS, re.M | re.S)}
 LIMITS_GUIDE = (ROOT / "docs/guides/limits.md").read_text()
 RECIPES["logins"] = re.findall(r"^```toml\n(\[site\.wordpress\].*?)^```", LIMITS_GUIDE, re.M | re.S)[0]
 RECIPES["installer"] = RECIPES["wiki"].replace("scripts = [", 'scripts = ["/mw-config/", ')
@@ -195,7 +196,7 @@ def test_mediawiki_installer(visit: Visit) -> None:
 
 def test_mediawiki(host: PhpHost, visit: Visit) -> None:
     browser = visit("wiki")
-    short_urls = find(r"`(\$wgArticlePath = .*?)`", GUIDE)
+    short_urls = find(r"`(\$wgArticlePath = .*?)`", DOCS)
     host.shell(f"""
         cd /var/lib/mediawiki
         php maintenance/install.php --dbname {host.create_database()} --dbuser app --dbpass {PASSWORD} \\

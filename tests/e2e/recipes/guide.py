@@ -10,8 +10,12 @@ from harness.daemons.daemon import ROOT
 from harness.wire.tls import CA, pem_of
 
 GUIDE = (ROOT / "docs/guides/recipes.md").read_text()
+# tests/e2e/php/test_php_guide.py runs these sites, with Debian's packages of the applications.
+WITH_DEBIAN_PACKAGES = ("git", "guarded", "packaged", "shop", "tools", "wiki")
 RECIPES: dict[str, str] = {
-    name: text for text, name in re.findall(r"^```toml\n(\[site\.([\w-]+)\].*?)^```", GUIDE, re.M | re.S)
+    name: text
+    for text, name in re.findall(r"^```toml\n(\[site\.([\w-]+)\].*?)^```", GUIDE, re.M | re.S)
+    if name not in WITH_DEBIAN_PACKAGES
 }
 CERTIFICATE = pem_of(CA.issue_cert("example.com", "*.example.com"))
 OFFICE = "127.0.0.2"  # Stands for the network that a recipe allows.

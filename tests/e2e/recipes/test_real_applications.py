@@ -46,10 +46,7 @@ pytestmark = [
     pytest.mark.timeout(2 * SETUP_TIMEOUT_S),
 ]
 
-VERSIONS = {
-    title.lower().replace(" ", "-"): version
-    for title, version in re.findall(r"was tested with ([A-Za-z ]+) ([0-9.]+[0-9])", GUIDE)
-}
+VERSIONS = dict(re.findall(r"\(#([a-z-]+)\) \| Version ([0-9.]+[0-9])", GUIDE))
 PASSWORD = "tulip-anchor-41-violin"
 LARGE_FILE = random.Random(1).randbytes(6_000_000)
 
