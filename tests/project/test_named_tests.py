@@ -65,11 +65,11 @@ def test_every_promise_has_a_page_and_tests_that_run_on_the_compiled_build() -> 
     assert [test for test in tests if not runs_on_compiled_build(test)] == []
 
 
-@pytest.mark.parametrize("page", ["git", "backends", "deploys"])
+@pytest.mark.parametrize("page", ["backends", "deploys"])
 def test_every_statement_in_bold_is_a_promise(page: str) -> None:
     path = f"docs/guides/{page}.md"
     promises = "\n".join(each.read_text() for each in (ROOT / "tests/promises").glob("*.txt"))
-    section = promises.partition(f"## {path}\n")[2].partition("\n## ")[0]
+    section = "".join(each.partition("\n## ")[0] for each in promises.split(f"## {path}\n")[1:])
 
     assert set(BOLD.findall((ROOT / path).read_text())) == set(BOLD.findall(section))
 

@@ -63,7 +63,9 @@ Accord writes one line per request, when the request ends.
 `access_log.output` sets the destination: a file path, `"stdout"`, `"off"`, syslog or journald.
 With `access_log.site_output`, each site's lines go to its own file instead, in the same format.
 A worker keeps at most 64 of these files open, and drops and counts the lines for one that it cannot open.
-For log rotation, see [Monitoring](../guides/monitoring.md).
+If the disk is full or a destination cannot keep up, Accord drops lines instead of delaying requests, and \
+`lb status` reports that.
+[Monitoring](../guides/monitoring.md#logs) has an example config.
 
 ## Formats
 
@@ -163,9 +165,16 @@ If a query has more than 512 parameters, the rest may be hidden unread.
 `apikey`, `key`, `app_session` | `sort_key`, `cache_key`, `session` |
 
 Add other names, such as `code`, to `access_log.redact`.
+`access_log.redact` also applies to `lb tail`, if every instance sets it.
 
 If the log goes to a pipe, syslog or journald, each line is limited to 4,096 bytes.
 To fit this limit, Accord shortens individual values, so a JSON line stays valid.
+
+## Log rotation
+
+To rotate a log, rename the file and then send `SIGUSR1` to Accord.
+logrotate's `copytruncate` also works, but loses any lines that Accord writes between the copy and the \
+truncation.
 
 ## Syslog
 
@@ -173,6 +182,12 @@ To fit this limit, Accord shortens individual values, so a JSON line stays valid
 For a server, use `"syslog://HOST:PORT"` (UDP) or `"syslog+tcp://HOST:PORT"`.
 The parameter `facility` can be `daemon` (the default), `user`, or `local0` to `local7`.
 The parameter `tag` replaces the program name, which is `lb-access` or `lb`.
+An example is `"syslog+tcp://logs.internal:514?facility=local7"`.
+
+Accord sends unencrypted RFC 5424 messages, so to encrypt them, log to a local rsyslog that forwards over \
+TLS.
+Prefer TCP, because Accord cannot detect lines lost over UDP.
+Even over TCP, lines in transit can be lost without warning if the server stops.
 
 This config makes rsyslog receive the access log over TCP, and store it as plain JSON lines:
 
@@ -193,6 +208,25 @@ In syslog-ng, use the source `network`, because `syslog` expects a length prefix
 source s_accord {{ network(port(514) transport(tcp) flags(syslog-protocol)); }};
 destination d_accord {{ file("/var/log/accord.json" template("${{MESSAGE}}\\n")); }};
 log {{ source(s_accord); filter {{ program("lb-access"); }}; destination(d_accord); }};
+```
+
+## GoAccess and lnav
+
+Remove the lines for proxied TCP connections, which GoAccess treats as invalid:
+
+```bash
+grep -v '"method":"TCP"' access.log | goaccess - -o report.html --date-format=%Y-%m-%d --time-format=%T \\
+  --log-format='{{"ts":"%dT%t.%^","client":"%h","host":"%v","method":"%m","path":"%U","query":"%q",\
+"proto":"%H","status":"%s","duration_ms":"%L.%^","bytes_out":"%b"}}'
+```
+
+Pass the logs of all instances to one run, with `grep -h`, because `--restore` gives wrong totals.
+Tools that expect nginx's logs, such as fail2ban, need `access_log.format = "combined"`.
+
+To query JSON logs in lnav, first run `lnav -i conf/lnav/accord.json`:
+
+```bash
+lnav -n -c ';SELECT backend, outcome, count(*) FROM accord_log WHERE status >= 500 GROUP BY 1, 2' access.log
 ```
 
 ## Fields

@@ -13,7 +13,10 @@ INTRODUCTION: Final = """\
 
 <!-- Generated from lb/telemetry/alarm_kinds.py by `make docs`. Do not edit. -->
 
-[Alarms and notifications](../guides/monitoring.md) explains how to receive messages.
+[Monitoring](../guides/monitoring.md#alarms-and-notifications) explains how to receive messages.
+Alarms also appear in `lb status`, the dashboard, the daemon log and the metric `lb_alarm`.
+For scripts, `lb status --fail-on-alarm` exits with 1 during a `warning` or `critical` alarm.
+
 NAME stands for the alarm's subject: an instance, unless the description says otherwise.
 The last column says how long an alarm must last before Accord sends it to the webhook.
 
@@ -21,6 +24,36 @@ The last column says how long an alarm must last before Accord sends it to the w
 | --- | --- | --- | --- | --- |
 """
 RULES: Final = """
+## What sends a message
+
+A cluster normally sends one message for each problem.
+
+| Event | Message | After about |
+|---|---|---|
+| All backends fail their health checks. | critical | 20 seconds |
+| Most pages that used to work fail, even if health checks pass. | critical | 40 seconds |
+| The backends hang until the default timeout. | critical | 70 seconds |
+| A member dies, or its data disk is full. | critical | 20 seconds |
+| One backend fails or is slow, while others work. | warning | 20 seconds |
+| A reload fails, a deploy is rolled back, or a certificate expires soon. | warning | 10 seconds |
+| The queue keeps rejecting a third of the requests. | warning | 70 seconds |
+| A member was stopped and has not returned. | warning | 5 minutes |
+| One page fails, while others work. | none | |
+| You reload, deploy, upgrade, or restart one member at a time. | none | |
+
+With one request in ten seconds, failing pages can take three minutes to be reported.
+
+By default, Accord does not send alarms that any client can easily raise, because anybody could then wake \
+you up.
+To change the selection, use `include` and `exclude`:
+
+```toml
+[notify]
+url = "https://chat.example.com/hooks/KEY"
+include = ["overloaded"]
+exclude = ["backend-slow"]
+```
+
 ## Outages
 
 Each instance raises `upstream-down` in these cases:
@@ -52,7 +85,13 @@ It also ends if any page works on another member, and none has failed for 30 sec
 Other pages end it if they outnumber the failed ones, and three clients get them or a minute has no failure.
 If the failed URLs have only ever returned assets or redirects, those responses end it too.
 If you remove a failing health check, and no page works or fails for a minute, the message says `[ended]`.
-After maintenance mode, messages about the upstream wait for another 15 seconds.
+It also says `[ended]` instead of `[resolved]` if you remove the upstream, or if no request shows its \
+state for an hour.
+So does the message about a failing backend that you drain, remove or override.
+
+Accord sends nothing about an upstream while all its routes are in maintenance mode, apart from those for \
+ACME challenges.
+If it still fails 15 seconds after `lb maintenance off`, the message follows.
 
 ### What Accord cannot tell apart
 
@@ -74,6 +113,7 @@ An instance raises `upstream-overloaded` if its queue rejects a tenth of the req
 It also does so if three quarters of the pages take over a second, and three times as long as usual.
 The alarm is sent once rejections have lasted a minute, and were a third of its requests, and at least ten.
 If `notify.include` lists the alarm, it is always sent after 11 seconds, unless the upstream is down.
+A slow database is a common cause, so check it before you add backends.
 
 ## Failing and slow backends
 
@@ -101,6 +141,7 @@ while it delivers the message.
 - After 20 messages in an hour, they are three minutes apart.
   A new kind of alarm does not wait, and neither does a critical one with a new subject.
 - The receiver must return a 2xx status within 10 seconds. After three failures, other members try too.
+- If a message cannot be delivered, Accord raises `notify-failed`. It never shows or logs the URL.
 - After the status 400, 413 or 422, Accord tries shorter forms of the message.
 - Accord follows no redirects. It uses `HTTPS_PROXY` or `HTTP_PROXY`, except for a loopback address.
 - To send a password, percent-encode it, and write the URL as `https://USER:PASSWORD@HOST/PATH`.
@@ -131,6 +172,33 @@ It does name backends, including those that a token has registered.
 | `summary` | What is wrong, or how it has ended. |
 | `effect` | What Accord does about it. |
 | `command` | The command to run next. |
+
+## Other receivers
+
+For Discord, append `/slack` to the webhook's URL.
+For [ntfy](https://ntfy.sh), append `?tpl=yes&m={{.text}}` to the topic's URL.
+
+For anything else, run an adapter that reads the [JSON message](#message-format) next to each instance, \
+and set `url = "http://127.0.0.1:9910/"`.
+This one sends email:
+
+```python
+import json
+import subprocess
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+
+class Adapter(BaseHTTPRequestHandler):
+    def do_POST(self):
+        message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        command = ["mail", "-s", "Accord", "ops@example.com"]
+        subprocess.run(command, input=message["text"], text=True, check=True)
+        self.send_response(204)
+        self.end_headers()
+
+
+HTTPServer(("127.0.0.1", 9910), Adapter).serve_forever()
+```
 """
 
 

@@ -35,6 +35,7 @@ If `admin.probe_address` is set, the metrics are also served at that address, wi
 The format is Prometheus text, or OpenMetrics if the `Accept` header requests it.
 
 - Values are summed over the instance's workers, unless the metric has a `worker` label.
+- Request paths and client addresses are never labels.
 - A series may be absent until its first event has been counted.
 - The `method` label is one of {methods}, or `{other}`.
 - The `outcome` label takes the values listed in the [access log reference](access-log.md).

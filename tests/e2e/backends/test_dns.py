@@ -187,8 +187,8 @@ def test_failed_lookup_is_not_a_failed_health_check(
 def test_health_check_of_the_guide_stops_requests_to_another_application(
     daemon: Make, backends: list[Backend]
 ) -> None:
-    guide = (ROOT / "docs/guides/containers.md").read_text()
-    [advice] = re.findall(r"^health = [^\n]*body.*?(?=```)", guide, re.MULTILINE | re.DOTALL)
+    page = (ROOT / "docs/reference/discovery.md").read_text()
+    [advice] = re.findall(r"^health = [^\n]*body.*?(?=```)", page, re.MULTILINE | re.DOTALL)
     app = backends[0]
     app.name = "shop"
     one = daemon(config_of(f"127.0.0.1:{app.port}") + advice.replace("}", ', interval = "200ms" }')).start()
