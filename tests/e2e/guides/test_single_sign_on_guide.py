@@ -10,11 +10,11 @@ from urllib.parse import parse_qs
 import pytest
 
 from e2e.conftest import Shared
-from harness.daemons.daemon import ROOT
+from harness.guide_sections import guide_section
 from harness.sso import Answer, Browser, Call, Provider, echo_headers, running_provider, stand_in
 
-PAGE = (ROOT / "docs/guides/access.md").read_text()
-ONE_SITE, SUBDOMAINS, OAUTH2_PROXY, *_ = re.findall(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+PAGE = guide_section("access", "Single sign-on")
+ONE_SITE, SUBDOMAINS, OAUTH2_PROXY = re.findall(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 
 
 @pytest.fixture(scope="module")

@@ -18,13 +18,14 @@ from e2e.conftest import NO_BACKENDS
 from e2e.sso import servers
 from e2e.sso.network import Network, running_network
 from harness.daemons.cluster import Cluster, Instance, running
-from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, until
+from harness.daemons.daemon import WAIT_TIMEOUT_S, until
+from harness.guide_sections import guide_section
 from harness.needs import program
 from harness.sso import Answer, Call, stand_in
 from harness.wire.tls import PEM_FILES
 
-GUIDE = (ROOT / "docs/guides/access.md").read_text()
-ONE_SITE, SUBDOMAINS, OAUTH2_PROXY, *_ = re.findall(r"^```toml\n(.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
+GUIDE = guide_section("access", "Single sign-on")
+ONE_SITE, SUBDOMAINS, OAUTH2_PROXY = re.findall(r"^```toml\n(.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
 [OAUTH2_PROXY_COMMAND] = re.findall(r"^```bash\n(.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
 TLS_LISTENER = '[listener.web]\naddress = "127.0.0.1:{port}"\ntls = true\n'
 HOSTS = ("wiki.example.com", "wiki.corp.example.com", "metrics.corp.example.com")

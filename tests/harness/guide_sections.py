@@ -1,0 +1,15 @@
+"""Reads one section of a guide, so that a test depends only on the examples that it runs."""
+
+from __future__ import annotations
+
+import re
+
+from harness.daemons.daemon import ROOT
+
+
+def guide_section(guide: str, heading: str) -> str:
+    """Return the text below a heading of `docs/guides/GUIDE.md`, with its subsections."""
+    text = (ROOT / f"docs/guides/{guide}.md").read_text()
+    _, marks, rest = re.split(rf"^(##+) {re.escape(heading)}\n", text, flags=re.MULTILINE)
+    # A line with a single number sign is a comment in an example.
+    return re.split(rf"^#{{2,{len(marks)}}} ", rest, flags=re.MULTILINE)[0]
