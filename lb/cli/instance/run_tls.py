@@ -122,7 +122,8 @@ def build_tls_setup(
         if name.startswith("*."):
             raise UsageError(
                 f'"{name}" is a wildcard and needs the ACME DNS-01 challenge, which requires a config file',
-                "list each name, or configure [acme_dns]; see docs/guides/tls.md",
+                "list each name, or configure [acme_dns]; see"
+                " docs/guides/tls.md#wildcard-certificates-and-the-dns-01-challenge",
             )
     try:
         http_address = str(parse_listen_address(http)) if http else None

@@ -257,7 +257,7 @@ def _check_acme_wildcards(config: Config) -> Iterator[ConfigErrorAtKey]:
                 wildcards[first],
                 f"{quote_value(first)} is a wildcard, which requires the DNS-01 challenge",
                 "add [acme_dns] with your DNS provider to each instance's config file: see"
-                " docs/guides/tls.md",
+                " docs/guides/tls.md#wildcard-certificates-and-the-dns-01-challenge",
             )
         elif config.acme_dns is not None:
             for host in (each for each in wildcards if config.acme_dns.provider_for(each, ()) is None):

@@ -65,7 +65,11 @@ def desk(three: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def lines_of(page: Path) -> list[str]:
-    text = "".join(COMMANDS.findall(page.read_text())).replace("\\\n", "")
+    return command_lines(page.read_text())
+
+
+def command_lines(markdown: str) -> list[str]:
+    text = "".join(COMMANDS.findall(markdown)).replace("\\\n", "")
     return [line for line in text.splitlines() if line]
 
 

@@ -16,11 +16,12 @@ from secrets import token_hex
 import pytest
 
 from e2e.conftest import Make, MakeGroup
-from e2e.guides.test_documented_commands import lines_of
+from e2e.guides.test_documented_commands import command_lines
 from e2e.tls.test_acme import Web, serves, shown
 from harness.daemons.cluster import Instance
-from harness.daemons.daemon import ROOT, Backend, Daemon, until
+from harness.daemons.daemon import Backend, Daemon, until
 from harness.daemons.programs import lb
+from harness.guide_sections import guide_section
 from harness.store_servers import Etcd
 from lb.certificates.order.order_process import ORDERS_MAX
 from lb.model import HOSTS_MAX
@@ -104,11 +105,11 @@ def test_restore_onto_a_new_machine_needs_no_orders(
 @pytest.mark.heavy
 def test_guide_works_as_written(web: Web, daemon: Make, backends: list[Backend], tmp_path: Path) -> None:
     """Only the addresses and the CA differ from the guide. `www.example.net` points elsewhere at first."""
-    page, root = ROOT / "docs/guides/tls.md", web.authority.root()
+    page, root = guide_section("tls", "Serve your customers' domains"), web.authority.root()
     for name in ("edge.example.com", "shop.example.org", "store.example.net"):
         web.lead(name)
     web.lead("www.example.net", "127.0.0.9")
-    site, admin = re.findall(r"```toml\n(.*?)```", page.read_text(), re.DOTALL)
+    site, admin = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     config = admin.removeprefix("[admin]\n")
     config += re.sub(r"backends = .*", f'backends = "{backends[0].address}"', site)
     config += site_config(web, backends[0]).partition("[site.")[0]
@@ -131,7 +132,7 @@ def test_guide_works_as_written(web: Web, daemon: Make, backends: list[Backend],
     one.token = token_hex(32)
     (one.directory / "shop.token").write_text(one.token)
     one.start()
-    for line in lines_of(page):
+    for line in command_lines(page):
         if line.startswith("lb host list"):
             until(lambda: one.admin("/v1/hosts/www.example.net").json()["state"] == "waiting-for-dns")
             assert "resolves to 127.0.0.9; point it to edge.example.com" in run(line)
