@@ -125,13 +125,13 @@ def test_defaults_in_the_help_of_deploy() -> None:
 @pytest.mark.parametrize(
     ("page", "header", "table"),
     [
-        ("backends", "`drain` key", "upstream.drain"),
-        ("timeouts-and-limits", "Listener setting", "listener"),
-        ("timeouts-and-limits", "Upstream setting", "upstream"),
+        ("guides/backends", "`drain` key", "upstream.drain"),
+        ("reference/limits", "Listener setting", "listener"),
+        ("reference/limits", "Upstream setting", "upstream"),
     ],
 )
 def test_tables_in_guides(page: str, header: str, table: str) -> None:
-    text = (DOCS / f"guides/{page}.md").read_text()
+    text = (DOCS / f"{page}.md").read_text()
     tables = "".join(re.findall(rf"^\| {header} \| Default \|.*\n((?:\|.*\n)+)", text, re.MULTILINE))
     rows = [(key, cell) for key, cell in ROW.findall(tables) if cell[0] in "`0123456789"]
 
