@@ -20,6 +20,22 @@ INTRODUCTION = """\
 <!-- Generated from the docstrings by `make docs`. Do not edit. -->
 
 For an introduction, see [Writing plugins](../guides/writing-plugins.md).
+
+## How plugins run
+
+- Accord loads each `*.py` file in `plugins.dirs`, unless its name starts with `_` or `test_`. \
+Each file defines one plugin, whose `name` must be unique, and other users must not be able to write to it.
+- A package declares its plugin as an entry point in the group `accord_lb.plugins`, \
+and the operator lists that name in `plugins.enable`. \
+A new version of the package needs `lb upgrade`, because a reload does not import it again.
+- If a plugin's code and settings are unchanged, a reload keeps its object and its state.
+- `on_request` runs in the config's order until a plugin returns a response, \
+and `on_response` runs in the reverse order. \
+`on_response` is not called if the backend accepts a protocol upgrade, such as a WebSocket.
+- Accord cancels an async hook after 30 seconds, or earlier if the request ends.
+- Run CPU-intensive work with `asyncio.to_thread`, and limit the concurrent calls, because Accord does not.
+- `req.rewrite` does not change the route, so the plugin must check that the client may use the new path.
+- A custom health check must use only asynchronous I/O, or it also stalls reloads and the admin API.
 """
 
 
