@@ -53,6 +53,7 @@ OUTAGE_SINCE: Final = 6  # The first of Accord's own errors since any endpoint a
 OUTAGE_SEEN_AT: Final = 7  # The latest of those errors.
 PREFERS_ZONE: Final = 8  # 1 if the members prefer their own zones, for which they need REMOTE_MEAN.
 REMOTE_MEAN_UNTIL: Final = 9  # Until this time, REMOTE_MEAN is valid. Only the controller writes both.
+USES: Final = 10  # A counter that keeps changing while any worker uses the upstream. Its value means nothing.
 
 FLOOR_S: Final = 0.01  # With this, a few milliseconds make no difference.
 TOLERANCE: Final = 0.4  # The SLOWNESS that has no effect, which is a factor of 1.5.

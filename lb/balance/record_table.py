@@ -65,7 +65,8 @@ class RecordTable:
     def __init__(self, memory: memoryview, worker: int, workers: int, records: int = RECORDS_MAX) -> None:
         self.worker = worker
         self.workers = workers
-        self.present: Sequence[int] = range(workers)  # The workers whose counts are valid.
+        # The workers whose counts are valid. The list is replaced only if they have changed.
+        self.present: Sequence[int] = list(range(workers))
         self._capacity = records
         self._warnings = LogThrottle(WARN_EVERY_S)
         self._salt = bytes(memory[:SALT_BYTES])
@@ -81,11 +82,13 @@ class RecordTable:
         self._seen_at[self.worker] = now
         self._header[_TICKED_AT] = now
         # A worker serves requests before its first tick, and until then its time is 0.
-        self.present = [
+        present = [
             each
             for each in range(self.workers)
             if not self._seen_at[each] or now - self._seen_at[each] < ABSENT_S
         ]
+        if present != self.present:
+            self.present = present
 
     def unattended_s(self, now: float) -> float:
         """Return the seconds since any worker's last tick. Only a running worker corrects the totals."""
@@ -160,15 +163,16 @@ class RecordLease:
     Attributes:
         words: The floats that all processes write. `renew` can replace this view, so do not keep it.
         parts: The `COUNTS` floats of each worker.
+        renew_at: When `renew` is due.
     """
 
-    __slots__ = ("_place", "_renew_at", "_tag", "parts", "table", "words")
+    __slots__ = ("_place", "_tag", "parts", "renew_at", "table", "words")
 
     def __init__(self, table: RecordTable, name: str, now: float) -> None:
         self.table = table
         self._tag = table.tag_of(name)
         self._place = table.lease(self._tag, now)
-        self._renew_at = 0.0  # Races are likeliest now, when all workers apply the same snapshot.
+        self.renew_at = 0.0  # Races are likeliest now, when all workers apply the same snapshot.
         self.words: Words = table.words_at(self._place)
         self.parts: Words = table.parts_at(self._place)
 
@@ -179,9 +183,9 @@ class RecordLease:
 
     def renew(self, now: float) -> None:
         """Extend the lease if that is due, and move to the place that the other workers use."""
-        if now < self._renew_at:
+        if now < self.renew_at:
             return
-        self._renew_at = now + RENEW_S
+        self.renew_at = now + RENEW_S
         place = self.table.lease(self._tag, now)
         if place != self._place:
             self._place = place

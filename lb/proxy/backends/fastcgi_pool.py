@@ -63,6 +63,9 @@ class FastCgiPool(Pool):
     def busy_count(self) -> int:
         return self._state.open_count
 
+    def is_connecting(self) -> bool:
+        return len(self._connecting) > 0
+
     def acquire(self, now: float) -> BackendStream | None:
         return None
 

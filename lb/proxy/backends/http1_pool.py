@@ -184,6 +184,9 @@ class Http1Pool(Pool):
     def busy_count(self) -> int:
         return len(self._all) - self.idle_count
 
+    def is_connecting(self) -> bool:
+        return len(self._connecting) > 0
+
     def acquire(self, now: float) -> BackendStream | None:
         idle = self._idle
         while idle:

@@ -259,6 +259,9 @@ class Http2Pool(Pool):
     def busy_count(self) -> int:
         return len(self._connections) + len(self._reserved) - self.idle_count
 
+    def is_connecting(self) -> bool:
+        return len(self._connecting) > 0 or len(self._waiters) > 0
+
     def drain(self) -> None:
         super().drain()
         if not any(waiter.exchange for waiter in self._waiters):

@@ -123,6 +123,10 @@ class Pool(ABC):
     def busy_count(self) -> int:
         """The number of connections that are carrying a request."""
 
+    @abstractmethod
+    def is_connecting(self) -> bool:
+        """Whether a connection is being opened or is about to be, even if its request has ended."""
+
     # Called by `Exchange`.
 
     @abstractmethod

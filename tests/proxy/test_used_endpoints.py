@@ -1,0 +1,56 @@
+"""The gauges of a backend, which a tick publishes only for the endpoints that are in use."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+import pytest
+from balancing.scenarios import Row
+
+from balance.simulated_proxy import DEFAULTS, SimulatedProxy
+from lb.model import Endpoint
+from lb.proxy.backends.upstream import LiveUpstream
+
+pytestmark = pytest.mark.pure_only("replaces the clock")
+
+ENDPOINTS = [Endpoint("app:80", f"127.0.0.{number}:80", host="app") for number in (1, 2, 3)]
+
+
+@pytest.fixture
+def upstream() -> Iterator[LiveUpstream]:
+    with ExitStack() as stack:
+        upstream = SimulatedProxy(stack, Row("unused"), DEFAULTS, 1, 1, 1).workers[0].upstream
+        upstream.install(DEFAULTS, ENDPOINTS, {}, {})
+        upstream.on_tick(0.0)
+        yield upstream
+
+
+def in_flight_after_tick(upstream: LiveUpstream) -> int:
+    upstream.on_tick(0.0)
+    meters = upstream.worker.meters
+    return meters.view[
+        meters.gauge("lb_backend_requests_in_flight", upstream=upstream.name, backend="app:80")
+    ]
+
+
+def test_gauge_is_the_sum_over_the_endpoints_of_a_backend(upstream: LiveUpstream) -> None:
+    first, second, _ = upstream.endpoints_named(["app:80"])
+    for live in (first, first, second):
+        upstream.count_attempt_start(live)
+    assert in_flight_after_tick(upstream) == 3
+
+    upstream.end_attempt(second, 0.0)
+    assert in_flight_after_tick(upstream) == 2
+
+
+def test_endpoint_is_visited_until_its_gauges_are_zero(upstream: LiveUpstream) -> None:
+    live, *others = upstream.endpoints_named(["app:80"])
+    upstream.count_attempt_start(live)
+    upstream.install(DEFAULTS, ENDPOINTS[1:], {}, {})
+    assert in_flight_after_tick(upstream) == 1
+    assert not any(each.is_listed_as_used for each in others)
+
+    upstream.end_attempt(live, 0.0)
+    assert in_flight_after_tick(upstream) == 0
+    assert not live.is_listed_as_used
