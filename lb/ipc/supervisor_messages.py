@@ -43,6 +43,13 @@ class Serving(Message):
 # From the controller
 
 
+class Preload(Message):
+    """The built-in plugins of the config, and their libraries, which workers share if they are forked."""
+
+    plugins: tuple[str, ...] = ()
+    libraries: tuple[str, ...] = ()
+
+
 class Settings(Message):
     """The settings that are not in the config snapshot. The supervisor passes them on to the workers."""
 
@@ -51,6 +58,7 @@ class Settings(Message):
     drain_timeout_s: float
     log: LogSettings
     quic_reset_key: str = field(default="", repr=False)  # It is hexadecimal, or "" if the sender has none.
+    preload: Preload = field(default_factory=Preload)
 
 
 class Snapshot(Message):

@@ -18,6 +18,7 @@ import traceback
 import typing
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from hashlib import blake2b
+from pathlib import Path
 from types import ModuleType, UnionType
 from typing import Any, Final, NamedTuple
 
@@ -28,6 +29,8 @@ from lb.plugin.extensions import EXTENSION_ATTR
 from lb.plugin.identity import AccessRule
 
 MODULE_PREFIX: Final = "_lbp_"
+_PACKAGE: Final = Path(__file__).parents[1]
+BUILTIN_DIRS: Final = (_PACKAGE / "_plugins", _PACKAGE.parent / "plugins")  # In a wheel, and in a checkout.
 SOURCE_BYTES_MAX: Final = 512 * 1024
 PLUGIN_FAILURES: Final = (Exception, SystemExit, GeneratorExit)
 """The exceptions that count as a plugin's own failure, including a call of sys.exit()."""

@@ -29,6 +29,8 @@ class PluginTraits:
         runs_in_maintenance: It runs on a route in maintenance mode, because a browser would otherwise hide
             that response from a page on another origin.
         sees_limit_replies: Its response hook also runs for the 429 of an earlier limit, for the same reason.
+        libraries: The modules that it imports on demand. They are loaded before the workers are forked.
+        service_libraries: Likewise, but only if one of `service_url_keys` is set.
     """
 
     access: Literal["none", "login", "rule", "address", "unknown"]
@@ -45,6 +47,8 @@ class PluginTraits:
     chooses_backend: bool = False
     runs_in_maintenance: bool = False
     sees_limit_replies: bool = False
+    libraries: tuple[str, ...] = ()
+    service_libraries: tuple[str, ...] = ()
 
     @property
     def may_control_access(self) -> bool:

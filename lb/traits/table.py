@@ -17,6 +17,7 @@ BUILTIN_TRAITS: Final = {
     "compress": PluginTraits(
         access="none",
         grants_by_path=False,
+        libraries=("isal.isal_zlib", "brotli", "zstandard"),
     ),
     "cors": PluginTraits(
         access="none",
@@ -54,6 +55,8 @@ BUILTIN_TRAITS: Final = {
         access="login",
         grants_by_path=False,
         service_url_keys=("jwks_url",),
+        libraries=("jwt",),
+        service_libraries=("aiohttp",),
     ),
     "login_limit": PluginTraits(
         access="none",
@@ -69,6 +72,7 @@ BUILTIN_TRAITS: Final = {
         access="login",
         grants_by_path=False,
         service_url_keys=("internal_url", "issuer"),
+        libraries=("aiohttp",),
     ),
     "rate_limit": PluginTraits(
         access="none",
@@ -103,5 +107,6 @@ BUILTIN_TRAITS: Final = {
     "trace": PluginTraits(
         access="none",
         grants_by_path=False,
+        libraries=("aiohttp",),
     ),
 }
