@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
-from typing import Final, Literal
-from uuid import UUID
+from typing import Literal
 
-from lb.plugin import HeaderName, Network, Networks, Plugin, Request, Response, option, reply
+from lb.builtin.request_id.hooks import RequestIds
+from lb.plugin import HeaderName, Network, Networks, Plugin, option, reply
 from lb.traits import PluginTraits
-
-_VALID_ID: Final = re.compile(r"[A-Za-z0-9._:+/=-]{8,128}")
 
 
 class RequestId(Plugin["RequestId.Config"]):
@@ -45,20 +42,8 @@ class RequestId(Plugin["RequestId.Config"]):
     def start(self) -> None:
         """Install the request hook only if the settings need it."""
         config = self.config
-        self._trusted = Networks(config.accept_from)
-        self._echo = config.echo
+        accept_from = Networks(config.accept_from) if config.accept else None
+        ids = RequestIds(self.ctx.rng.getrandbits, config.format, config.echo, accept_from)
+        self.on_response = ids.on_response
         if config.accept or config.format != "plain":
-            self.on_request = self._assign_id
-
-    def _assign_id(self, req: Request) -> None:
-        claimed = req.client_request_id if self.config.accept else None
-        is_trusted = not self._trusted or req.verified_client in self._trusted
-        if claimed is not None and _VALID_ID.fullmatch(claimed) and is_trusted:
-            req.request_id = claimed
-        elif self.config.format != "plain":
-            uuid = UUID(int=self.ctx.rng.getrandbits(128), version=4)
-            req.request_id = str(uuid) if self.config.format == "uuid" else uuid.hex
-
-    def on_response(self, req: Request, res: Response) -> None:
-        """Return the request ID to the client."""
-        res.headers.set(self._echo, req.request_id)
+            self.on_request = ids.on_request

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote
 
+from lb.builtin.rewrite.hooks import TargetRewriter
 from lb.http.regex import compile_regex
 from lb.http.rewriting import CLIENT_QUERY, PathRewriteRule, is_below
-from lb.plugin import Context, Plugin, Reply, Request, Response, UrlPath, option, reply
+from lb.plugin import Context, Plugin, Reply, Request, Response, UrlPath, option
 from lb.plugin.external import normalise_setting_path
-from lb.plugin.message_state import search_path
 from lb.plugin.setting_checks import reject_dollar_variables
 from lb.support.regex_typos import reject_regex_typos
 from lb.traits import PluginTraits
@@ -19,12 +19,6 @@ from lb.traits import PluginTraits
 _URL: Final = re.compile(r"((?:https?:)?//([^/?#]*))?([^?#]*)(.*)", re.IGNORECASE | re.DOTALL)
 _REFRESH: Final = re.compile(r"""([^=]*=[ \t]*+['"]?+)([^'"]*)(.*)""", re.DOTALL)  # 5; url=/next
 _COOKIE_PATH: Final = re.compile(r"(;[ \t]*+path[ \t]*+=[ \t]*+)(/[^; \t]*)", re.IGNORECASE)
-_PARENT_SEGMENT: Final = re.compile(r"/(?:\.|%2[Ee]){2}(?![^/])")
-_INVALID_PATH: Final = "400 Bad Request: the rewritten path is invalid\n"
-
-
-def _count_parent_segments(target: str) -> int:
-    return len(_PARENT_SEGMENT.findall(target.partition("?")[0]))
 
 
 def _without_default_port(authority: str) -> str:
@@ -162,30 +156,18 @@ class Rewrite(Plugin["Rewrite.Config"]):
         config = self.config
         self._rule = PathRewriteRule(config.strip_prefix, config.add_prefix, config.match, config.to)
         self._state_key = f"rewrite:{self.ctx.config_path}"
+        self._rewriter = TargetRewriter(self._rule, config.to)
+        is_reversed = config.redirects or config.cookie_path
+        changes_only_target = config.host is None and not is_reversed
+        self.on_request = self._rewriter.on_request if changes_only_target else self._rewrite_request
 
-    def on_request(self, req: Request) -> Reply | None:
-        """
-        Rewrite the host and the target. Return 400 if the client's path gives an invalid target.
-        """
+    def _rewrite_request(self, req: Request) -> Reply | None:
+        """The `on_request` hook, if `host`, `redirects` or `cookie_path` is set."""
         if self.config.redirects or self.config.cookie_path:
             req.state[self._state_key] = self._reverse_mapping(req)
         if self.config.host is not None:
             req.set_host(self.config.host)
-        if not req.target.startswith("/"):
-            return None  # OPTIONS *
-        rule = self._rule
-        # Rules match the normalised path, as routing does, so /%61pi or /x/../api cannot bypass them.
-        new = search_path(req, lambda path: rule.rewrite_target(path, req.query))
-        if new is None:
-            return None
-        # A group can turn the client's text into `..`, which would leave the directory that `to` names.
-        if _count_parent_segments(new) > _count_parent_segments(self.config.to or rule.add):
-            return reply(400, body=_INVALID_PATH)
-        try:
-            req.rewrite(new)
-        except ValueError:
-            return reply(400, body=_INVALID_PATH)
-        return None
+        return self._rewriter.on_request(req)
 
     def _reverse_mapping(self, req: Request) -> _ReverseMapping:
         """Record how a request is about to be rewritten."""

@@ -20,6 +20,7 @@ from itertools import islice
 from math import ceil
 from typing import Final, Literal
 
+from lb.builtin.sticky.hooks import SEPARATOR, Affinity, AffinityHooks
 from lb.http.caching.private_responses import mark_private
 from lb.plugin import (
     Duration,
@@ -36,7 +37,6 @@ from lb.plugin.setting_checks import check_readable_header, check_writable_heade
 from lb.traits import PluginTraits
 
 TOKEN_BYTES: Final = 18
-SEPARATOR: Final = ".lb-"  # Separates the session ID from the affinity token.
 TOKEN_CACHE_SIZE: Final = 65_536  # There is one token per endpoint and secret.
 SECRET_MIN: Final = 16
 _NAME: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
@@ -87,7 +87,7 @@ class Sticky(Plugin["Sticky.Config"]):
         self._keys = [each.encode() for each in config.secret]
         self._tokens: dict[tuple[int, str, str], str] = {}
         # Dictionary hashes are salted per process, so lookup times reveal nothing about a token.
-        self._by_token: dict[tuple[str, str], tuple[bool, str]] = {}
+        self._by_token: dict[tuple[str, str], Affinity] = {}
         # The hashes of the indexed endpoint lists. An upstream has a list for each host name with backends.
         self._indexed: set[int] = set()
         age = f"; Max-Age={ceil(config.max_age)}" if config.max_age else ""
@@ -95,49 +95,25 @@ class Sticky(Plugin["Sticky.Config"]):
         self._attributes = {"http": rest, "https": f"{rest}; Secure"}
         if config.same_site == "None":
             self._attributes["http"] = f"{rest}; Secure"  # Browsers reject SameSite=None without Secure.
-        self._state = f"sticky/{config.cookie}"
-        self._header = config.header
         self.session_headers = (config.header,)
         self.routing_cookies = (config.cookie,)
+        hooks = AffinityHooks(self, self._by_token, config.cookie, config.header)
+        self.on_request, self.on_response = hooks.on_request, hooks.on_response
 
-    def on_request(self, req: Request) -> None:
-        """Prefer the endpoint that the session header or the cookie identifies."""
-        if req.wants_upgrade:
-            req.upgrade_hooks += (self.on_response,)
-        token = self._pop_session_token(req) or req.cookie(self.config.cookie)
-        if token is None or not token.isascii():
-            return
-        found = self._by_token.get((req.upstream, token)) or self._reindex_and_find_token(req, token)
-        if found is not None:
-            current, key = found
-            req.prefer(key)
-            if current:  # Otherwise the response replaces the cookie.
-                req.state[self._state] = key
+    def tag_session(self, req: Request, res: Response, session: str) -> None:
+        """Append the affinity token to the session ID in a response."""
+        header = self.config.header
+        is_echo = req.keeps_affinity and session == req.headers.get(header)
+        token = self._make_token(0, req.upstream, req.preferred if is_echo else res.endpoint)
+        res.headers.set(header, f"{session}{SEPARATOR}{token}")
 
-    def on_response(self, req: Request, res: Response) -> None:
-        """Set the cookie unless it already names this endpoint, and tag the session header."""
-        if res.backend[:1] in ("", "/"):  # A generated response or a static file.
-            return
-        session = res.headers.get(self._header)
-        if session:
-            is_echo = req.keeps_affinity and session == req.headers.get(self._header)
-            token = self._make_token(0, req.upstream, req.preferred if is_echo else res.endpoint)
-            res.headers.set(self._header, f"{session}{SEPARATOR}{token}")
-        if req.state.get(self._state) != res.endpoint and not req.keeps_affinity:
-            token = self._make_token(0, req.upstream, res.endpoint)
-            value = f"{self.config.cookie}={token}{self._attributes[req.scheme]}"
-            res.headers.append("Set-Cookie", value)
-            mark_private(res.headers)  # A shared cache would give the cookie to all clients.
+    def set_cookie(self, req: Request, res: Response) -> None:
+        """Give the client a cookie for the endpoint that has responded."""
+        token = self._make_token(0, req.upstream, res.endpoint)
+        res.headers.append("Set-Cookie", f"{self.config.cookie}={token}{self._attributes[req.scheme]}")
+        mark_private(res.headers)  # A shared cache would give the cookie to all clients.
 
-    def _pop_session_token(self, req: Request) -> str | None:
-        """Remove the affinity token from the session header and return it, or return None."""
-        name, separator, token = (req.headers.get(self._header) or "").rpartition(SEPARATOR)
-        if not separator:
-            return None
-        req.headers.set(self._header, name)
-        return token
-
-    def _reindex_and_find_token(self, req: Request, token: str) -> tuple[bool, str] | None:
+    def reindex_and_find_token(self, req: Request, token: str) -> Affinity | None:
         """
         Look up an unknown token, after recomputing all tokens if the endpoints have changed.
 

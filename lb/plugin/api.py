@@ -34,15 +34,23 @@ from logging import Logger
 from time import monotonic
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NamedTuple, Protocol, TypeVar
 
-from lb.errors import ClientError
 from lb.http.headers import RESPONSE_READ_ONLY, header_pairs, is_valid_header
 from lb.http.local_reply import BODILESS
-from lb.http.message import PROTOCOLS, cookie_value, header_values
-from lb.http.paths import normalise_path
+from lb.http.message import PROTOCOLS
 from lb.http.reply import Reply
 from lb.net.address_lists import AddressList
 from lb.plugin.identity import AccessRule, Identity
-from lb.plugin.message_state import RequestState, ResponseState, canonical_host, identity_of, readings_of
+from lb.plugin.message_state import (
+    RequestState,
+    ResponseState,
+    client_request_id_of,
+    cookie_of,
+    identity_of,
+    public_host_of,
+    readings_of,
+    request_id_of,
+    set_target,
+)
 from lb.plugin.protocols import Transform, Watcher
 from lb.support.wall_clock import wall_time
 
@@ -101,10 +109,7 @@ class Request(RequestState):
     @property
     def public_host(self) -> str:
         """The host for URLs that the client will follow: a trusted X-Forwarded-Host, or else `host`."""
-        info = self._origin.client_info
-        if info.host is None or b"x-forwarded-host" not in info.trusted_headers:
-            return self.host
-        return canonical_host(info.host, info.proto)
+        return public_host_of(self)
 
     @property
     def original_url(self) -> str:
@@ -176,18 +181,12 @@ class Request(RequestState):
 
     def cookie(self, name: str) -> str | None:
         """Return the value of the first cookie with this name, or None."""
-        headers = self._headers
-        block = self._head.fields.block
-        if headers is not None and headers.changed:
-            block = headers.forwarded + b"\r\n"
-        value = cookie_value(block, name.encode("latin-1"))
-        return None if value is None else value.decode("latin-1")
+        return cookie_of(self, name)
 
     @property
     def client_request_id(self) -> str | None:
         """The X-Request-ID header that the client sent, or None. It is not validated."""
-        values = header_values(self._head.fields.block, b"x-request-id")
-        return values[0].decode("latin-1") if values else None
+        return client_request_id_of(self)
 
     @property
     def content_length(self) -> int | None:
@@ -234,7 +233,7 @@ class Request(RequestState):
         The request's ID in logs and in X-Request-ID. You can assign a new ID, which must have 1 to 128
         visible ASCII characters.
         """
-        return self._id or self._origin.request_id.decode()
+        return request_id_of(self)
 
     @request_id.setter
     def request_id(self, value: str) -> None:
@@ -272,15 +271,7 @@ class Request(RequestState):
 
         Raises ValueError if `target` is not a valid request target that starts with a slash.
         """
-        if not re.fullmatch(r"/[!-~]*", target) or "#" in target:
-            raise ValueError(f"{target!r} is not a valid request target")
-        try:
-            normalise_path(target.partition("?")[0])
-        except ClientError as error:
-            raise ValueError(f"{target!r} is not a valid request target: {error.message}") from None
-        self.new_target = target.encode()
-        self.touched = True
-        self._path = None
+        set_target(self, target)
 
     def set_host(self, host: str) -> None:
         """
