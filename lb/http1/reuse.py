@@ -1,7 +1,7 @@
 """
 Decides whether and when an HTTP/1.1 connection may carry another request after a complete response.
 
-The connections to backends and those of `forward_auth` both follow these rules.
+The connections to backends and those of `builtin.http_client` both follow these rules.
 """
 
 from __future__ import annotations

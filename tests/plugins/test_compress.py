@@ -14,6 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from lb.builtin.compress.negotiation import CACHE_SIZE, negotiate_coding
 from lb.errors import OperatorError
 from lb.plugin import Plugin, Request, Response
 from lb.testing import FakeContext, Outcome, call, call_async, make
@@ -23,7 +24,6 @@ brotli = importlib.import_module("brotli")
 zstandard = importlib.import_module("zstandard")
 TEXT = b"She sells sea shells by the sea shore. " * 100
 ALL = "gzip, deflate, br, zstd"
-negotiate_coding = make(PLUGIN).start.__globals__["negotiate_coding"]
 COMPRESSORS = make(PLUGIN).start.__globals__["COMPRESSORS"]
 
 
@@ -377,14 +377,13 @@ async def test_responses_over_the_share_of_a_client_are_not_compressed(
 
 def test_lookup_caches_are_bounded() -> None:
     plugin: Any = made()
-    most = plugin.start.__globals__["CACHE_SIZE"]
-    for number in range(most + 10):
+    for number in range(CACHE_SIZE + 10):
         got(f"gzip, x{number}", f"200 OK\nContent-Type: text/{number}", plugin=plugin)
     got("gzip, " + "x" * 1000, plugin=plugin)
 
-    assert len(plugin._coding_cache) <= most
-    assert len(plugin._type_cache) <= most
-    assert max(map(len, plugin._coding_cache)) < 300
+    assert len(plugin._negotiator._coding_cache) <= CACHE_SIZE
+    assert len(plugin._negotiator._type_cache) <= CACHE_SIZE
+    assert max(map(len, plugin._negotiator._coding_cache)) < 300
 
 
 # --- Settings ---------------------------------------------------------------------------------

@@ -6,7 +6,7 @@ import asyncio
 import gzip
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,7 @@ from aiohttp import web
 from lb.errors import OperatorError
 from lb.plugin import Plugin
 from lb.testing import FakeContext, Outcome, call_async, make
-from plugins.web_harness import Handler, never_respond, respond_invalid, serving, stop_plugin
+from plugins.web_harness import Handler, never_respond, respond_invalid, serving
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "mirror.py"
 
@@ -42,18 +42,17 @@ class Shadow:
         )
 
 
-class Live(FakeContext):
-    """A context that starts spawned tasks immediately, as a worker does."""
+async def until_idle(plugin: Any) -> None:
+    """Wait until every copy has its response or has failed."""
+    async with asyncio.timeout(10):
+        while plugin._sender._in_flight:  # noqa: ASYNC110  # The plugin has no event for this.
+            await asyncio.sleep(0.001)
 
-    def __init__(self, **how: Any) -> None:
-        super().__init__(**how)
-        self.tasks: set[asyncio.Task[None]] = set()
 
-    def spawn(self, work: Any) -> None:
-        """Start the task."""
-        task = asyncio.get_running_loop().create_task(work)
-        self.tasks.add(task)
-        task.add_done_callback(self.tasks.discard)
+async def mirror_once(plugin: Plugin[Any], *request: str, **how: Any) -> Outcome:
+    outcome = await call_async(plugin, *request, **how)
+    await until_idle(plugin)
+    return outcome
 
 
 @asynccontextmanager
@@ -63,14 +62,14 @@ async def mirroring(
     async with serving(handler) as url:
         plugin = make(PLUGIN, {"url": url + base, **config}, bench or FakeContext())
         yield plugin
-        stop_plugin(plugin)
+        plugin.stop()
 
 
 async def copied(shadow: Shadow, *requests: str, **how: Any) -> list[Outcome]:
     """Send requests through the plugin; `how` may include config and context."""
     given = {key: how.pop(key) for key in ("body", "client", "scheme") if key in how}
     async with mirroring(shadow.answer, **how) as plugin:
-        return [await call_async(plugin, each, **given) for each in requests]
+        return [await mirror_once(plugin, each, **given) for each in requests]
 
 
 # --- Mirrored requests ------------------------------------------------------------------------
@@ -115,15 +114,14 @@ async def test_a_body_keeps_its_length() -> None:
     shadow = Shadow()
     bench = FakeContext()
     async with mirroring(shadow.answer, bench) as plugin:
-        seen = []
+        seen, hook = [], plugin.on_request
 
-        class Spy(type(plugin)):  # type: ignore[misc]
-            def on_request(self, req: Any) -> None:
-                super().on_request(req)
-                seen.append((len(req.transforms), req.resized))
+        def spy(req: Any) -> None:
+            hook(req)
+            seen.append((len(req.transforms), req.resized))
 
-        plugin.__class__ = Spy
-        await call_async(plugin, "POST /", body=b"x")
+        plugin.on_request = spy
+        await mirror_once(plugin, "POST /", body=b"x")
         assert seen == [(1, False)]
 
 
@@ -208,7 +206,7 @@ async def test_body_at_the_size_limit_is_copied() -> None:
 
 
 async def test_original_never_waits_and_concurrent_copies_are_limited() -> None:
-    gate, bench, shadow = asyncio.Event(), Live(), Shadow()
+    gate, bench, shadow = asyncio.Event(), FakeContext(), Shadow()
 
     async def slowly(request: web.Request) -> web.StreamResponse:
         await gate.wait()
@@ -221,29 +219,29 @@ async def test_original_never_waits_and_concurrent_copies_are_limited() -> None:
         assert bench.counts == {"dropped": 3}
         await call_async(plugin, client="198.51.100.7")  # The first client has left half of the slots.
         gate.set()
-        await asyncio.wait(bench.tasks)
+        await until_idle(plugin)
         assert bench.counts == {"dropped": 3, "sent": 3}
         await call_async(plugin)
-        await asyncio.wait(bench.tasks)
+        await until_idle(plugin)
         assert bench.counts["sent"] == 4
 
 
 async def test_incomplete_body_is_dropped() -> None:
     bench, shadow = FakeContext(), Shadow()
     async with mirroring(shadow.answer, bench, concurrent_max=1) as plugin:
+        hook = plugin.on_request
 
-        class Cut(type(plugin)):  # type: ignore[misc]
-            def on_request(self, req: Any) -> None:
-                super().on_request(req)
-                (watched,) = req.transforms
-                watched.chunk(b"half")
-                req.transforms = ()
+        def cut(req: Any) -> None:
+            hook(req)
+            (watched,) = req.transforms
+            watched.chunk(b"half")
+            req.transforms = ()
 
-        whole, plugin.__class__ = plugin.__class__, Cut
-        await call_async(plugin, "POST /", body=b"half a body")
+        plugin.on_request = cut
+        await mirror_once(plugin, "POST /", body=b"half a body")
         assert bench.counts == {"dropped": 1}
-        plugin.__class__ = whole
-        await call_async(plugin, "POST /", body=b"whole")
+        plugin.on_request = hook
+        await mirror_once(plugin, "POST /", body=b"whole")
         assert [body for _, _, body in shadow.received] == [b"whole"]
 
 
@@ -254,7 +252,7 @@ async def test_failed_copies_are_counted_and_logging_is_throttled(
     bench = FakeContext()
     async with mirroring(handler, bench, timeout="100ms", concurrent_max=1) as plugin:
         for _ in range(3):
-            assert (await call_async(plugin)).received.status == 200
+            assert (await mirror_once(plugin)).received.status == 200
     assert bench.counts == {"failed": 3}
 
     assert sum("mirror: cannot send" in text for text in caplog.messages) == 1
@@ -266,8 +264,8 @@ async def test_unreachable_target_does_not_affect_the_original() -> None:
         held.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{held.getsockname()[1]}"
         plugin = make(PLUGIN, {"url": url}, bench)
-        assert (await call_async(plugin)).received.status == 200
-        stop_plugin(plugin)
+        assert (await mirror_once(plugin)).received.status == 200
+        plugin.stop()
     assert bench.counts == {"failed": 1}
 
 
@@ -277,6 +275,47 @@ async def test_long_mirror_response_is_read_only_up_to_a_limit() -> None:
 
     assert bench.counts == {"sent": 2}
     assert len(shadow.peers) == 2, "nor is its connection used again"
+
+
+async def test_response_in_several_parts_keeps_the_connection() -> None:
+    shadow, bench = Shadow(200, b"x" * 200_000), FakeContext()
+    await copied(shadow, "GET /", "HEAD /", "POST /", bench=bench)
+
+    assert bench.counts == {"sent": 3}
+    assert len(shadow.peers) == 1
+    assert [headers.get("content-length") for headers in shadow.headers] == [None, None, ["0"]]
+
+
+async def test_overlapping_copies_all_time_out() -> None:
+    bench = FakeContext()
+    async with mirroring(never_respond, bench, timeout="100ms") as plugin:
+        await call_async(plugin)
+        await asyncio.sleep(0.02)  # The second deadline then needs a timer of its own.
+        await mirror_once(plugin)
+
+    assert bench.counts == {"failed": 2}
+
+
+async def test_stopping_abandons_the_copies_in_flight() -> None:
+    bench, arrived, closed = FakeContext(), asyncio.Event(), asyncio.Event()
+
+    async def read_all(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        arrived.set()
+        with suppress(ConnectionError):
+            await reader.read()
+        writer.close()
+        closed.set()
+
+    async with await asyncio.start_server(read_all, "127.0.0.1", 0) as server, asyncio.timeout(10):
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        plugin = make(PLUGIN, {"url": url, "timeout": "60s"}, bench)
+        await call_async(plugin)
+        await arrived.wait()
+        plugin.stop()
+        await closed.wait()
+
+    assert not bench.counts
 
 
 # --- Settings ---------------------------------------------------------------------------------

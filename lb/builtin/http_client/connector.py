@@ -1,7 +1,7 @@
 """
-Opens the connections of `forward_auth` to a service that is given by its URL.
+Opens the connections to a service.
 
-This is the part of `builtin.auth_connections` that needs coroutines, which must not be compiled.
+This is the part of `connections` that needs coroutines, which must not be compiled.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Connector(Generic[C]):
     Resolves the name of one service, and connects to it.
 
     Attributes:
-        unresolved: The checks that wait for a DNS reply. Notify them when a connection becomes idle.
+        unresolved: The calls that wait for a DNS reply. Notify them when a connection becomes idle.
     """
 
     def __init__(self, host: str, port: int, *, tls: bool) -> None:

@@ -1,8 +1,8 @@
 """
-The HTTP/1.1 connections of `forward_auth` to a service that is given by its URL.
+The HTTP/1.1 connections to a service.
 
-Every request of a protected site causes a check, and aiohttp needs more CPU time for one than Accord needs
-to proxy the request. These connections use the parser for backends instead.
+Every request of a site can cause a call, and aiohttp needs more CPU time for one than Accord needs to proxy
+the request. These connections use the parser for backends instead.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from contextlib import suppress
 from math import inf
 from time import monotonic
 from typing import Any
+from urllib.parse import urlsplit
 
-from lb.builtin.forward_auth.connector import Connector
-from lb.builtin.forward_auth.messages import (
+from lb.builtin.http_client.connector import Connector
+from lb.builtin.http_client.messages import (
     Answer,
     AnswerReader,
     AnswerReceiver,
@@ -30,7 +31,7 @@ IDLE_S = KEEPALIVE_S  # Not Final: tests patch it.
 
 
 class _ServiceConnection:
-    """Carries one check at a time. As a compiled class, it cannot inherit from `asyncio.Protocol`."""
+    """Carries one call at a time. As a compiled class, it cannot inherit from `asyncio.Protocol`."""
 
     transport: asyncio.Transport
 
@@ -48,6 +49,10 @@ class _ServiceConnection:
     def is_reusable(self) -> bool:
         """Whether it is open, and has no data that arrived during this iteration of the event loop."""
         return not self.transport.is_closing() and not self._poll.poll(0)
+
+    def has_unsent_data(self) -> bool:
+        """Whether a part of a request is still buffered, as when the service responds without reading it."""
+        return not self.transport.is_closing() and self.transport.get_write_buffer_size() > 0
 
     def avoid_time_wait(self) -> None:
         """Make closing it send RST, which frees its local port at once instead of after a minute."""
@@ -70,34 +75,40 @@ class _ServiceConnection:
         return False
 
     def pause_writing(self) -> None:
-        """Do nothing, because a check is written at once."""
+        """Do nothing, because a call is written at once."""
 
     def resume_writing(self) -> None:
-        """Do nothing, because a check is written at once."""
+        """Do nothing, because a call is written at once."""
 
 
 class ServiceCall:
     """
-    One check, as a `Call`. It reports to `receiver` once, unless it is cancelled.
+    One request and its response, as a `Call`. It reports to `receiver` once, unless it is cancelled.
 
-    `request` has no body. Unless `is_shared` is set, it has a connection to itself.
+    Unless `is_shared` is set, it has a connection to itself.
     """
 
     def __init__(
-        self, pool: ServicePool, request: bytes, receiver: AnswerReceiver, *, is_shared: bool
+        self,
+        pool: ServicePool,
+        request: bytes,
+        reader: AnswerReader,
+        receiver: AnswerReceiver,
+        *,
+        is_shared: bool,
     ) -> None:
         self._pool = pool
         self._request = request
         self._receiver: AnswerReceiver | None = receiver
         self._is_shared = is_shared
-        self._method = request[: request.index(b" ")]
-        self._reader = AnswerReader(self._method)
+        self._method = reader.method
+        self._reader = reader
         self._connection: _ServiceConnection | None = None
         self._connecting: asyncio.Task[None] | None = None
-        self._was_idle = False  # The connection has carried an earlier check.
+        self._was_idle = False  # The connection has carried an earlier call.
 
     def start(self) -> None:
-        """Send the check on an idle connection, or else on the first one that becomes available."""
+        """Send the call on an idle connection, or else on the first one that becomes available."""
         idle = self._pool.take_idle() if self._is_shared else None
         if idle is None:
             self._start_connecting(may_reuse=self._is_shared)
@@ -109,7 +120,7 @@ class ServiceCall:
         self._fail(self._error_for(reason))
 
     def cancel(self) -> None:
-        """Close the connection, on which a late response could otherwise pass for that to another check."""
+        """Close the connection, on which a late response could otherwise pass for that to another call."""
         self._receiver = None
         connecting, self._connecting = self._connecting, None
         if connecting is not None:
@@ -124,7 +135,7 @@ class ServiceCall:
             self._fail(unusable_response(self._reader.status, str(error)))
             return
         if answer is not None:
-            # After HEAD, Accord closes first. At 500 checks a second, that would use up the local ports.
+            # After HEAD, Accord closes first. At 500 calls a second, that would use up the local ports.
             if self._method == b"HEAD" and self._reader.reuse_delay_s == inf and self._connection is not None:
                 self._connection.avoid_time_wait()
             self._succeed(answer)
@@ -178,25 +189,35 @@ class ServiceCall:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.call = None
-            if reuse_delay_s == inf or not self._pool.keep_idle(connection, reuse_delay_s):
+            must_close = reuse_delay_s == inf or connection.has_unsent_data()
+            if must_close or not self._pool.keep_idle(connection, reuse_delay_s):
                 connection.transport.abort()
 
 
 class ServicePool:
     """
-    The connections to one service.
+    The connections to the service at `url`.
 
-    At most `idle_max` connections are idle, and the caller limits the number and the duration of checks.
+    At most `idle_max` connections are idle, and the caller limits the number and the duration of calls.
+
+    Attributes:
+        authority: The URL's value for the Host header.
     """
 
-    def __init__(self, host: str, port: int, *, tls: bool, idle_max: int) -> None:
-        self.connector: Connector[_ServiceConnection] = Connector(host, port, tls=tls)
+    def __init__(self, url: str, *, idle_max: int) -> None:
+        parts = urlsplit(url)
+        name, tls = (parts.hostname or "").encode("idna").decode(), parts.scheme == "https"
+        default_port = 443 if tls else 80
+        port = parts.port or default_port
+        host = f"[{name}]" if ":" in name else name.rstrip(".")
+        self.authority: str = host if port == default_port else f"{host}:{port}"
+        self.connector: Connector[_ServiceConnection] = Connector(name, port, tls=tls)
         self._idle_max = idle_max
         self._idle: list[_ServiceConnection] = []  # The one that was used last is at the end.
         self._expiry: asyncio.TimerHandle | None = None
 
     def close(self) -> None:
-        """Close the idle connections now, and the others when their checks end."""
+        """Close the idle connections now, and the others when their calls end."""
         self._idle_max = 0
         self.connector.close()
         if self._expiry is not None:
@@ -224,7 +245,7 @@ class ServicePool:
         return None
 
     def keep_idle(self, connection: _ServiceConnection, reuse_delay_s: float) -> bool:
-        """Keep a connection for a check after a delay. Return False if there is no room for it."""
+        """Keep a connection for a call after a delay. Return False if there is no room for it."""
         if len(self._idle) >= self._idle_max:
             return False
         now = monotonic()
