@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Final
 
 from lb.http.message import ResponseHead
-from lb.http.reply import Reply
+from lb.http.reply import Reply, make_reply
 from lb.model import Listener
 from lb.support.host_port import split_host_port
 
@@ -33,4 +32,5 @@ def reply_with_alt_svc(reply: Reply, listener: Listener, address: str) -> Reply:
     value = _value(listener, address)
     if not value or any(name.lower() == "alt-svc" for name, _ in reply.headers):
         return reply
-    return replace(reply, headers=(*reply.headers, ("Alt-Svc", value)))
+    header = ("Alt-Svc", value)
+    return make_reply(reply.status, reply.outcome, reply.detail, (*reply.headers, header), reply.body)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Final
 
 from lb.http.local_reply import REASONS
-from lb.http.reply import Reply
+from lb.http.reply import Reply, make_reply
 
 CONTENT_TYPE: Final = ("Content-Type", "text/html; charset=utf-8")
+_REQUEST_ID: Final = "{id}"
 # The escapes of `html.escape`. Importing that module costs each worker 0.5 MiB, for its table of entities.
 _ESCAPES: Final = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "'": "&#x27;"})
 
@@ -18,10 +18,15 @@ def render_error_page(reply: Reply, page: str, request_id: str, upstream: str) -
     for placeholder, value in (
         ("{status}", str(reply.status)),
         ("{reason}", REASONS.get(reply.status, b"").decode()),
-        ("{id}", request_id),
+        (_REQUEST_ID, request_id),
         ("{upstream}", upstream),
         ("{detail}", reply.detail),  # Last, because it may contain client input.
     ):
         if placeholder in page:
             page = page.replace(placeholder, value.translate(_ESCAPES))
-    return replace(reply, headers=(*reply.headers, CONTENT_TYPE), body=page)
+    return make_reply(reply.status, reply.outcome, reply.detail, (*reply.headers, CONTENT_TYPE), page)
+
+
+def shows_request_id(page: str) -> bool:
+    """Whether the template `page` gives each request another body."""
+    return _REQUEST_ID in page

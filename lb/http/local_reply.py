@@ -16,6 +16,7 @@ from lb.http.reply import Reply
 from lb.model import NO_RESPONSE
 
 REASONS: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
+_STATUS_LINES: Final = {status: b"HTTP/1.1 %d %b" % (status, reason) for status, reason in REASONS.items()}
 RETRY_AFTER_S: Final = 1  # Unless an outage has lasted longer; see `retry_after`.
 RETRY_AFTER_STATUSES: Final = (502, 503, 504)
 BODILESS: Final = frozenset({204, 304})  # RFC 9110 15.3.5, 15.4.5
@@ -73,40 +74,51 @@ def would_stop_event_source(reply: Reply, head: RequestHead) -> bool:
 
 def render_reply(reply: Reply, *, name: bytes, date: bytes, close: bool, method: bytes) -> bytes:
     """Serialise a complete response. `name` identifies this instance in Proxy-Status."""
-    reason = REASONS.get(reply.status, b"Unknown")
     body = reply_body(reply)
-    given = {key.lower() for key, _ in reply.headers}
-    lines = [b"HTTP/1.1 %d %b" % (reply.status, reason)]
+    head = render_head(reply, len(body), name, date)
+    return finish_message(head, body if has_body(reply, method) else b"", close=close)
+
+
+def render_head(reply: Reply, body_size: int, name: bytes, date: bytes) -> bytes:
+    """Serialise the status line and all headers except Connection, without a final line break."""
+    status, outcome, headers = reply.status, reply.outcome, reply.headers
+    given = {key.lower() for key, _ in headers}
+    lines = [_STATUS_LINES.get(status) or b"HTTP/1.1 %d Unknown" % status]
     if "date" not in given:
         lines.append(b"Date: " + date)
-    lines += [f"{key}: {value}".encode("latin-1") for key, value in reply.headers]
-    if reply.outcome != "ok":
-        error = PROXY_ERRORS.get(reply.outcome, "proxy_internal_error").encode()
+    for key, value in headers:
+        lines.append(f"{key}: {value}".encode("latin-1"))
+    if outcome != "ok":
+        error = PROXY_ERRORS.get(outcome, "proxy_internal_error").encode()
         details = b'; details="%b"' % _escape_detail(reply) if reply.detail else b""
         lines.append(b"Proxy-Status: %b; error=%b%b" % (name, error, details))
-    if reply.status >= 400 and reply.outcome != "ok" and "cache-control" not in given:
+    if status >= 400 and outcome != "ok" and "cache-control" not in given:
         lines.append(b"Cache-Control: no-store")  # Caches may otherwise store a 404 indefinitely.
-    if reply.status in RETRY_AFTER_STATUSES and "retry-after" not in given:
+    if status in RETRY_AFTER_STATUSES and "retry-after" not in given:
         lines.append(b"Retry-After: %d" % RETRY_AFTER_S)
-    if body and "content-type" not in given:
+    if body_size and "content-type" not in given:
         lines.append(b"Content-Type: text/plain; charset=utf-8")
-    if reply.status not in BODILESS:
-        lines.append(b"Content-Length: %d" % len(body))
-    if close:
-        lines.append(b"Connection: close")
-    head = b"\r\n".join(lines) + b"\r\n\r\n"
-    return head + body if has_body(reply, method) else head
+    if status not in BODILESS:
+        lines.append(b"Content-Length: %d" % body_size)
+    return b"\r\n".join(lines)
+
+
+def finish_message(head: bytes, body: bytes, *, close: bool) -> bytes:
+    """Return a complete response, given the result of `render_head`."""
+    return b"".join([head, b"\r\nConnection: close\r\n\r\n" if close else b"\r\n\r\n", body])
 
 
 def has_body(reply: Reply, method: bytes) -> bool:
     """Whether the response is sent with its body (RFC 9110 9.3.2, 15.3.5, 15.4.5)."""
-    return method != b"HEAD" and reply.status not in BODILESS and reply.status != NO_RESPONSE
+    status = reply.status
+    return method != b"HEAD" and status not in BODILESS and status != NO_RESPONSE
 
 
 def reply_body(reply: Reply) -> bytes:
     """Return the body of `reply`. The default is its status, reason phrase and detail."""
-    if reply.body is not None:
-        return reply.body if isinstance(reply.body, bytes) else reply.body.encode()
+    body = reply.body
+    if body is not None:
+        return body if isinstance(body, bytes) else body.encode()
     text = b"%d %b" % (reply.status, REASONS.get(reply.status, b"Unknown"))
     return text + (b": " + reply.detail.encode() if reply.detail else b"") + b"\n"
 

@@ -7,7 +7,7 @@ This module is not compiled, so that plugins can copy, extend and encode a `Repl
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 _BODY_TYPES: Final = (str, bytes, type(None))
 
@@ -42,3 +42,24 @@ class Reply:
         if self.headers != ():
             pairs = [(str(name), str(value)) for name, value in self.headers]
             object.__setattr__(self, "headers", tuple(pairs))
+
+
+class _MutableReply:
+    """A class with the same slots as `Reply`, so that its instances can become one."""
+
+    __slots__ = Reply.__slots__
+
+
+def make_reply(
+    status: int, outcome: str, detail: str, headers: tuple[tuple[str, str], ...], body: str | bytes | None
+) -> Reply:
+    """Return a `Reply` several times as fast as its constructor does. The types are not checked."""
+    draft: Any = _MutableReply()
+    draft.status = status
+    draft.outcome = outcome
+    draft.detail = detail
+    draft.headers = headers
+    draft.body = body
+    draft.__class__ = Reply
+    reply: Reply = draft
+    return reply

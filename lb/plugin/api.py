@@ -34,7 +34,7 @@ from logging import Logger
 from time import monotonic
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NamedTuple, Protocol, TypeVar
 
-from lb.http.headers import RESPONSE_READ_ONLY, header_pairs, is_valid_header
+from lb.http.headers import header_pairs
 from lb.http.local_reply import BODILESS
 from lb.http.message import PROTOCOLS
 from lb.http.reply import Reply
@@ -52,6 +52,7 @@ from lb.plugin.message_state import (
     set_target,
 )
 from lb.plugin.protocols import Transform, Watcher
+from lb.plugin.replies import checked_reply, validate_body_bytes
 from lb.support.wall_clock import wall_time
 
 if TYPE_CHECKING:
@@ -313,7 +314,7 @@ class Request(RequestState):
 
     def replace_body(self, body: bytes) -> None:
         """Send `body` to the backend instead of the client's body, which Accord reads and discards."""
-        self.new_body = _validate_body_bytes(body)
+        self.new_body = validate_body_bytes(body)
         self.touched = True
 
     def call_at_end(self, callback: Callable[[], object]) -> None:
@@ -419,32 +420,7 @@ def reply(
 
     Raises ValueError if the status, a header or the outcome is invalid.
     """
-    if not isinstance(status, int) or not 200 <= status <= 599:
-        raise ValueError(f"{status} is not a valid status for a reply; use 200 to 599")
-    if outcome not in ("", "ok", "denied", "rate_limited", "resource_limited"):
-        raise ValueError(f"the outcome {outcome!r} is not one of ok, denied, rate_limited, resource_limited")
-    pairs = headers.items() if isinstance(headers, Mapping) else headers
-    fields = []
-    for name, value in pairs:
-        if not is_valid_header(name, value) or name.lower() in RESPONSE_READ_ONLY:
-            raise ValueError(
-                f"{name}: {value!r} is not allowed in a reply from a plugin: the header is"
-                " malformed, or Accord sets it itself"
-            )
-        fields.append((name, value))
-    if body is None and status < 400:
-        body = ""
-    if not isinstance(body, str):
-        body = _validate_body_bytes(body)
-    word = outcome or ("ok" if status < 400 else "denied")
-    return Reply(status, word, headers=tuple(fields), body=body)
-
-
-def _validate_body_bytes(body: object) -> bytes | None:
-    """Validate a plugin's body now, so that a wrong type fails inside the plugin's own hook."""
-    if not isinstance(body, bytes | bytearray | memoryview | None):
-        raise TypeError(f"a body must be bytes, not {type(body).__name__}")
-    return None if body is None else bytes(body)
+    return checked_reply(status, headers, body, outcome)
 
 
 # The plugin base class and its context.
