@@ -9,16 +9,13 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Final
 from urllib.parse import urlsplit
 
-from lb.http.header_lists import split_list_header
-from lb.plugin import Duration, HeaderChanges, HeaderName, Plugin, Reply, Request, Response, option, reply
+from lb.builtin.cors.hooks import CorsHooks, Origins
+from lb.plugin import Duration, HeaderName, Plugin, option
 from lb.traits import PluginTraits
 
-ORIGIN_CACHE_SIZE: Final = 1024  # Memoised origin checks.
-ORIGIN_LENGTH_MAX: Final = 512
 _METHOD: Final = re.compile(r"[A-Za-z][A-Za-z_-]*")
 SIMPLE_METHODS: Final = ["GET", "HEAD", "POST"]
 _STANDARD_METHODS: Final = (*SIMPLE_METHODS, "PUT", "PATCH", "DELETE", "OPTIONS")
@@ -80,90 +77,20 @@ class Cors(Plugin["Cors.Config"]):
                     _validate_origin(origin)
 
     def start(self) -> None:
-        """Precompute the origin matchers and header values."""
+        """Prepare the header values, and install the hooks."""
         config = self.config
-        self._all = config.origins == ["*"]
-        self._exact = {each.lower() for each in config.origins if "*" not in each}
-        self._wildcards = [each.lower().split("*", 1) for each in config.origins if "://*." in each]
-        self._methods = ", ".join(config.methods)
         # With credentials, browsers take "*" for a header name, so the requested names are echoed.
         echoes = config.credentials and "*" in config.headers
-        self._headers = "" if echoes else ", ".join(config.headers)
-        self._expose = ", ".join(config.expose)
-        self._max_age = str(int(config.max_age))
-        self._credentials = config.credentials
-        self._matches_cached = lru_cache(maxsize=ORIGIN_CACHE_SIZE)(self._matches_origin)
-
-    def on_request(self, req: Request) -> Reply | None:
-        """Respond to a preflight request, and forward all others."""
-        if req.method != "OPTIONS":
-            return None
-        method_header = req.headers.get("access-control-request-method")
-        origin = req.headers.get("origin")
-        if method_header is None or origin is None:
-            return None  # An ordinary OPTIONS request, for the application.
-        fields = [("Vary", "Origin, Access-Control-Request-Method, Access-Control-Request-Headers")]
-        if not self._is_allowed(origin):
-            return reply(403, fields, body="403 Forbidden: this origin is not allowed\n")
-        requested = req.headers.get("access-control-request-headers", "")
-        fields += [("Access-Control-Allow-Methods", self._methods)]
-        if allowed := self._headers or requested:
-            fields += [("Access-Control-Allow-Headers", allowed)]
-        fields += [("Access-Control-Max-Age", self._max_age)]
-        return reply(204, fields)
-
-    def on_response(self, req: Request, res: Response) -> None:
-        """Replace the backend's CORS headers with the configured ones."""
-        headers = res.headers
-        # Skip only the plugin's own preflight responses. Cached responses also have no backend.
-        if res.backend or req.method != "OPTIONS":
-            headers.apply(_WITHOUT_CORS_HEADERS)
-        # A cache may reuse a response to a request without Origin, so "*" is sent with every response
-        # (Fetch standard, "CORS protocol and HTTP caches").
-        origin = "*" if self._all else req.headers.get("origin")
-        if not self._all:
-            varies = headers.all("vary")
-            # The Vary of a 304 replaces the one that a cache has stored, which may name more (RFC 9111 3.2).
-            if (varies or res.status != 304) and not _varies_on_origin(varies):
-                headers.append("Vary", "Origin")
-        if origin is None or not self._is_allowed(origin):
-            return
-        headers.set("Access-Control-Allow-Origin", origin)
-        if self._credentials:
-            headers.set("Access-Control-Allow-Credentials", "true")
-        if self._expose and req.method != "OPTIONS":
-            headers.set("Access-Control-Expose-Headers", self._expose)
-
-    def _is_allowed(self, origin: str) -> bool:
-        return self._all or (len(origin) <= ORIGIN_LENGTH_MAX and self._matches_cached(origin.lower()))
-
-    def _matches_origin(self, origin: str) -> bool:
-        if origin in self._exact:
-            return True
-        for before, after in self._wildcards:
-            label = origin[len(before) : len(origin) - len(after)]
-            fits = origin.startswith(before) and origin.endswith(after) and label
-            if fits and not set(label) & set("/@:?#"):
-                return True
-        return False
-
-
-_WITHOUT_CORS_HEADERS: Final = HeaderChanges(
-    remove=[
-        "access-control-allow-origin",
-        "access-control-allow-credentials",
-        "access-control-allow-methods",
-        "access-control-allow-headers",
-        "access-control-expose-headers",
-        "access-control-max-age",
-    ]
-)
-
-
-def _varies_on_origin(values: list[str]) -> bool:
-    """Whether the Vary values already cover Origin."""
-    names = split_list_header([value.encode("latin-1") for value in values])
-    return b"origin" in names or b"*" in names
+        hooks = CorsHooks(
+            Origins(config.origins),
+            methods=", ".join(config.methods),
+            headers="" if echoes else ", ".join(config.headers),
+            expose=", ".join(config.expose),
+            max_age=str(int(config.max_age)),
+            credentials=config.credentials,
+        )
+        self.on_request = hooks.on_request
+        self.on_response = hooks.on_response
 
 
 def _validate_method(method: str) -> None:

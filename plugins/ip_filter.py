@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from socket import AF_INET, AF_INET6, inet_pton
 from typing import Final
 
+from lb.builtin.ip_filter.hooks import AddressGate, Allowlist
 from lb.http.relayed_clients import LOCAL_SENDERS, is_named_gateway
 from lb.net.address_lists import AddressList
 from lb.net.ip import client_network
@@ -24,7 +25,6 @@ from lb.plugin.builtin_api import ExplainsVerdict, FiltersAddresses
 from lb.plugin.message_state import relayed_clients_of, report_stranger
 from lb.traits import PluginTraits
 
-CACHE_SIZE: Final = 8192  # Memoised decisions.
 NETWORKS_MAX: Final = 100_000
 MAPPED: Final = 0xFFFF << 32  # The start of the IPv4-mapped range, ::ffff:0:0/96.
 _SINGLE: Final = ("/32", "/128")  # The ends of the networks that may have only one address.
@@ -89,14 +89,14 @@ class IpFilter(Plugin["IpFilter.Config"], ExplainsVerdict, FiltersAddresses):
         self._starts, self._decisions = flatten_spans(spans)
         spans = [cidr_to_span(name, True) for name in config.exempt if name != "unix"]
         self._exempt_starts, self._exempt = flatten_spans(spans)
-        self._cache: dict[str, bool] = {}
-        self._denied = self.ctx.count("denied")
         self._deny_files = [self.ctx.address_list(DENY_FILE, path) for path in config.deny_file]
         self._allow_files = [self.ctx.address_list(ALLOW_FILE, path) for path in config.allow_file]
         self._files = (*self._deny_files, *self._allow_files)
+        allowlist = Allowlist(self._is_exempt_proxy, self._refuse_strangers) if self.is_allowlist else None
+        self._gate = AddressGate(self._is_allowed, allowlist, self._refusal(), self.ctx.count("denied"))
+        self.on_request = self._gate.on_request
         for each in self._files:
             each.observers.add(self._on_list_change)
-        self._on_list_change()
 
     def stop(self) -> None:
         """Stop following the files."""
@@ -104,27 +104,14 @@ class IpFilter(Plugin["IpFilter.Config"], ExplainsVerdict, FiltersAddresses):
             each.observers.discard(self._on_list_change)
 
     def _on_list_change(self) -> None:
-        self._cache.clear()
-        # A missing list is not the client's fault, and a 403 could get the client banned.
-        self._reply = reply(self.config.status if all(each.networks for each in self._files) else 503)
+        self._gate.reset(self._refusal())
 
-    def on_request(self, req: Request) -> Reply | None:
-        """Reject the request if its client is denied."""
-        client = req.client
-        allowed = self._cache.get(client)
-        if allowed is None:
-            if len(self._cache) >= CACHE_SIZE:
-                self._cache.clear()
-            allowed = self._cache[client] = self._decide(client)[0]
-        if allowed:
-            if not self.is_allowlist:
-                return None
-            if req.verified_client or self._is_exempt_proxy(req):
-                relayed = relayed_clients_of(req)
-                if not (relayed and self._refuse_strangers(req, relayed)):
-                    return None
-        self._denied()
-        return self._reply
+    def _refusal(self) -> Reply:
+        # A missing list is not the client's fault, and a 403 could get the client banned.
+        return reply(self.config.status if all(each.networks for each in self._files) else 503)
+
+    def _is_allowed(self, client: str) -> bool:
+        return self._decide(client)[0]
 
     def _refuse_strangers(self, req: Request, relayed: list[str]) -> str:
         """Log and return why an allowed sender may not pass on a request of these clients, or return ""."""

@@ -6,19 +6,16 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from lb.http.regex import Regex, compile_regex
-from lb.http.routes.pattern_prefixes import common_start
-from lb.plugin import Plugin, PublicText, Reply, Request, option, reply
-from lb.plugin.message_state import search_path
+from lb.builtin.redirect.hooks import HTTPS_PORT, Redirector
+from lb.http.regex import compile_regex
+from lb.plugin import Plugin, PublicText, option
 from lb.plugin.setting_checks import reject_dollar_variables
 from lb.support.regex_typos import reject_regex_typos
 from lb.traits import PluginTraits
 
 STATUSES: Final = (301, 302, 303, 307, 308)
-HTTPS_PORT: Final = 443
 _PLACEHOLDER: Final = re.compile(r"\{([A-Za-z_.]*)\}")
 _VARIABLES: Final = ("scheme", "host", "port", "path", "query")
-_SUBSTITUTION: Final = re.compile(r"\{(scheme|host|port|path|query)\}|\\([0-9])")
 _ABSOLUTE: Final = re.compile(
     r"(?:https?|\{scheme\})://"
     r"(?=[A-Za-z0-9\[{])(?:[A-Za-z0-9_.:\[\]-]|\{host\})+(?::\{port\})?"
@@ -26,7 +23,6 @@ _ABSOLUTE: Final = re.compile(
 )
 """Matches a URL whose host is a literal or `{host}`, so no other request data can change it."""
 _RELATIVE: Final = re.compile(r"/(?!/|\\(?![0-9]))")
-_UNSAFE_CHAR: Final = re.compile(r"[^!-~]")  # Characters that must be percent-encoded in Location.
 
 
 class Redirect(Plugin["Redirect.Config"]):
@@ -72,51 +68,9 @@ class Redirect(Plugin["Redirect.Config"]):
                 _check_target(self.to, groups)
 
     def start(self) -> None:
-        """Compile the pattern and prepare the target template."""
+        """Install the hook."""
         config = self.config
-        self._pattern = compile_regex(config.match) if config.match else None
-        self._start = common_start(f"~{config.match}") if config.match else ""
-        to = "https://{host}:{port}{path}?{query}" if config.to is None else config.to
-        self._to = to.encode().decode("latin-1")  # One character per byte, like the request's values.
-        self._uses_host = "{host}" in self._to
-        self._is_path = self._to.startswith("/")
-
-    def on_request(self, req: Request) -> Reply | None:
-        """Return a redirect if the request matches."""
-        if self.config.https and req.scheme == "https":
-            return None
-        found = [""] if self._pattern is None else self._search(req, self._pattern)
-        if found is None or not req.target.startswith("/"):
-            return None  # `OPTIONS *` has no URL to redirect.
-        host, port = _split_port(req.public_host)
-        if self.config.https and port:
-            port = "" if self.config.https_port == HTTPS_PORT else str(self.config.https_port)
-        if self._uses_host and not host:
-            return reply(400, body="400 Bad Request: the Host header is missing\n")
-        location = self._expand_target(req, host, port, found)
-        return reply(self.config.status, {"Location": _UNSAFE_CHAR.sub(_percent_encode, location)})
-
-    def _search(self, req: Request, pattern: Regex) -> list[str] | None:
-        """Return the match and its groups in the path with its parameters, or else in the plain path."""
-        full = req.path_with_params
-        plain = req.path
-        if not (full.startswith(self._start) or plain.startswith(self._start)):
-            return None
-        return search_path(
-            req, lambda path: pattern.search(path) or (None if plain == path else pattern.search(plain))
-        )
-
-    def _expand_target(self, req: Request, host: str, port: str, found: list[str]) -> str:
-        path, _, query = req.target.partition("?")
-        path = _collapse_leading_slashes(path)
-        values = {"scheme": req.scheme, "host": host, "port": port, "path": path, "query": query}
-        template = self._to if port else self._to.replace(":{port}", "")
-
-        def fill(placeholder: re.Match[str]) -> str:
-            return values[placeholder[1]] if placeholder[1] else found[int(placeholder[2])]
-
-        text = _SUBSTITUTION.sub(fill, template).removesuffix("?")
-        return _collapse_leading_slashes(text) if self._is_path else text
+        self.on_request = Redirector(config.to, config.status, config.https_port, config.match).on_request
 
 
 def _check_target(to: str, groups: int) -> None:
@@ -137,24 +91,3 @@ def _check_target(to: str, groups: int) -> None:
     for number in re.findall(r"\\([0-9])", to):
         if int(number) > groups:
             raise ValueError(f"\\{number} does not exist, because `match` has {groups} groups")
-
-
-def _collapse_leading_slashes(path: str) -> str:
-    r"""
-    Collapse leading slashes and backslashes into one slash, to prevent an open redirect.
-
-    Browsers read both //evil.example and /\evil.example as URLs on another host.
-    """
-    return re.sub(r"^[/\\]+", "/", path)
-
-
-def _split_port(host: str) -> tuple[str, str]:
-    """Return the name and the port of a host. The port is "" unless it is a number."""
-    name, _, port = host.rpartition(":")
-    if not name or host.endswith("]"):
-        return host, ""
-    return name, port if port.isdecimal() else ""
-
-
-def _percent_encode(char: re.Match[str]) -> str:
-    return "".join(f"%{byte:02X}" for byte in char[0].encode("latin-1", "replace"))

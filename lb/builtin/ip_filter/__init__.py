@@ -1,0 +1,1 @@
+"""The parts of the `ip_filter` plugin."""
