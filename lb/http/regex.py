@@ -36,7 +36,7 @@ class Regex:
         group_names: The number of each named group.
     """
 
-    __slots__ = ("_capturing", "_overlap", "_plain", "group_names", "groups", "source")
+    __slots__ = ("_captured_groups", "_capturing", "_overlap", "_plain", "group_names", "groups", "source")
 
     def __init__(self, source: str) -> None:
         matched, following = translate(source)
@@ -44,7 +44,8 @@ class Regex:
         self._capturing: Any = compile_re2(f"{matched}({following})" if following else matched, captures=True)
         self._plain: Any = compile_re2(matched + following) if self._capturing.groups else self._capturing
         self._overlap = overlap_work(matched)
-        self.groups: int = self._capturing.groups - bool(following)
+        self._captured_groups: int = self._capturing.groups
+        self.groups: int = self._captured_groups - bool(following)
         self.group_names: dict[str, int] = {
             name.decode(): number for name, number in self._capturing.groupindex.items()
         }
@@ -68,11 +69,12 @@ class Regex:
         if found is None:
             return None
         charge(2 * STEP_WORK + _CAPTURE_WORK * len(data))
-        parts: list[bytes] = [found[0], *found.groups(b"")]
+        # The library's `groups` method asks RE2 for their number again, and takes twice as long.
+        parts: list[bytes] = [found[number] or b"" for number in range(self._captured_groups + 1)]
         if len(parts) > self.groups + 1:  # The last group is the text after the match; see `translate`.
             following = parts.pop()
             parts[0] = parts[0].removesuffix(following)
-        return [each.decode(errors="surrogatepass") for each in parts]
+        return [_decode(each) for each in parts]
 
 
 @lru_cache(maxsize=REGEXES_CACHED_MAX)
@@ -204,6 +206,14 @@ def _encode(text: str) -> bytes:
         return text.encode()
     except UnicodeEncodeError:
         return text.encode(errors="surrogatepass")
+
+
+def _decode(data: bytes) -> str:
+    """Reverse `_encode`. When compiled, decoding is much faster without an error handler."""
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return data.decode(errors="surrogatepass")
 
 
 def _has_turkish_i(text: str) -> bool:

@@ -103,6 +103,8 @@ class PathRewriteRule:
         return path if target is None else "/" + target.partition("?")[0].lstrip("/")
 
     def _new_query(self, captured: list[str], query: str) -> str:
+        if len(self._parameters) == 1 and self._parameters[0] is None:
+            return query
         escaped = [_escape_for_query(each) for each in captured]
         parameters = [query if each is None else each.expand(escaped) for each in self._parameters]
         return "&".join([each for each in parameters if each])

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from typing import Final, Protocol
+from collections.abc import Callable, Mapping
+from typing import Any, Final, Protocol
 
 from lb.http.headers import HeaderChanges, Headers, _HeaderName
 from lb.http.reply import Reply
 from lb.plugin.api import Request
 from lb.plugin.credential_cache import CredentialCache
 from lb.plugin.identity import Identity
+from lb.plugin.logins import claim_as_field
 from lb.plugin.message_state import RequestState, headers_of_request, query_of
 
 # A token begins with `{` in Base64. The group is optional so that a failed candidate is consumed,
@@ -29,6 +30,11 @@ class VerifiedUser:
         """Make this the user of a request."""
         req._identity, req.touched = self.identity, True
         headers_of_request(req).apply(self.changes)
+
+
+def claim_changes(headers: Mapping[str, str], claims: Mapping[str, Any]) -> HeaderChanges:
+    """Return the changes that pass claims to the backend, in `headers` by claim. May raise ValueError."""
+    return HeaderChanges(set={header: claim_as_field(claims.get(name)) for name, header in headers.items()})
 
 
 class TokenVerifier(Protocol):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from base64 import b64decode
+from binascii import a2b_base64
 from collections.abc import Collection, Sequence
 from enum import Enum
 from typing import Final
@@ -67,7 +67,7 @@ def _scheme_of(value: str) -> Scheme | None:
         return Scheme.DIGEST
     scheme = Scheme.BASIC if name == "basic" else Scheme.NTLM
     try:
-        data = b64decode(credentials[2].strip(" "), validate=True)
+        data = a2b_base64(credentials[2].strip(" "), strict_mode=True)
     except ValueError:
         return scheme  # A backend may still find a password in it.
     if scheme is Scheme.NTLM:

@@ -15,7 +15,7 @@ import zlib
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from hashlib import sha256
-from typing import Any, Final
+from typing import Any, Final, TypedDict
 
 from lb.http.header_lists import split_cookies
 from lb.plugin.message_state import RequestState, request_headers
@@ -37,6 +37,17 @@ _SESSION_NAME: Final = re.compile(
 
 Header = tuple[str, str]
 ReadCookie = Callable[[str], str | None]  # `Request.cookie`
+
+
+class Session(TypedDict):
+    """The content of the session cookies. `scopes` and `forwarded` are those of its login."""
+
+    at: float  # When the login finished, in Unix time.
+    claims: dict[str, Any]
+    name: str
+    rules: str  # The digest of the rules that the claims were chosen for.
+    scopes: list[str]
+    forwarded: list[str]
 
 
 class CookieNames:
@@ -94,11 +105,12 @@ class Signer:
         self.names = names
         self.secrets = secrets
         # Two sites can have one host name on different ports, and browsers send a cookie to all ports.
-        self._scope = names.client, names.domain or (f"{host} {site}" if site else host)
+        self._scope = json.dumps([names.client, names.domain or (f"{host} {site}" if site else host)])
 
     def mac(self, secret: str, *of: str) -> str:
         """Return an HMAC of the strings, for use as a signature or as a per-login secret."""
-        return encode_base64(hmac.digest(secret.encode(), json.dumps([self._scope, *of]).encode(), "sha256"))
+        items = ", ".join([self._scope, *map(json.dumps, of)])  # `dumps` takes much longer for a whole list.
+        return encode_base64(hmac.digest(secret.encode(), f"[{items}]".encode(), "sha256"))
 
     def sign(self, purpose: str, text: str) -> str:
         """Return `text` with a signature."""
@@ -107,8 +119,10 @@ class Signer:
     def verify(self, purpose: str, token: str | None) -> str | None:
         """Return the text from a result of `sign`, or None if the signature is invalid."""
         text, _, mac = (token or "").rpartition(".")
-        valid = (self.mac(each, purpose, text).encode() for each in self.secrets)
-        return text if text and any(hmac.compare_digest(mac.encode(), each) for each in valid) else None
+        for secret in self.secrets if text else ():
+            if hmac.compare_digest(mac.encode(), self.mac(secret, purpose, text).encode()):
+                return text
+        return None
 
     def sign_json(self, purpose: str, payload: Mapping[str, object], until: float) -> str:
         """Return a token that holds `payload` compressed, and expires at the Unix time `until`."""
@@ -125,7 +139,7 @@ class Signer:
         text = self.verify(purpose, token)
         if text is None:
             return -math.inf, {}
-        until, payload = json.loads(zlib.decompress(decode_base64(text)))
+        until, payload = json.loads(zlib.decompress(decode_base64(text)).decode())
         return until, payload
 
 
