@@ -8,7 +8,7 @@ PAGE = Path(__file__).parents[2] / "docs/design/decisions/README.md"
 INTRODUCTION = """\
 # Design decisions
 
-Each record explains one choice in the [architecture](../architecture.md), and its alternatives.
+Each record explains one choice in the [architecture](../../architecture.md), and its alternatives.
 The numbers have gaps, because they are never reused.
 `make docs` generates this index.
 
