@@ -72,15 +72,12 @@ def would_stop_event_source(reply: Reply, head: RequestHead) -> bool:
     )
 
 
-def render_reply(reply: Reply, *, name: bytes, date: bytes, close: bool, method: bytes) -> bytes:
-    """Serialise a complete response. `name` identifies this instance in Proxy-Status."""
-    body = reply_body(reply)
-    head = render_head(reply, len(body), name, date)
-    return finish_message(head, body if has_body(reply, method) else b"", close=close)
-
-
 def render_head(reply: Reply, body_size: int, name: bytes, date: bytes) -> bytes:
-    """Serialise the status line and all headers except Connection, without a final line break."""
+    """
+    Serialise the status line and all headers except Connection, without a final line break.
+
+    `name` identifies this instance in Proxy-Status.
+    """
     status, outcome, headers = reply.status, reply.outcome, reply.headers
     given = {key.lower() for key, _ in headers}
     lines = [_STATUS_LINES.get(status) or b"HTTP/1.1 %d Unknown" % status]

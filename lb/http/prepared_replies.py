@@ -25,6 +25,7 @@ class PreparedReply:
 
     Attributes:
         body: The reply's body, even if its status forbids one.
+        fields_memo: The HTTP/2 form of the headers that `render` returned last, if a stream has stored it.
     """
 
     __slots__ = (
@@ -40,11 +41,13 @@ class PreparedReply:
         "_reply",
         "_with_page",
         "body",
+        "fields_memo",
     )
 
     def __init__(self, reply: Reply) -> None:
         self._reply = reply  # While it is referenced, no other object can have its `id`.
         self.body = reply_body(reply)
+        self.fields_memo: list[tuple[bytes, bytes]] | None = None
         self._name = self._date = self._head = self._message = b""
         self._parsed_head: ResponseHead | None = None
         self._with_page: Reply | None = None
@@ -53,10 +56,11 @@ class PreparedReply:
         self._edited_lines = b""
 
     def render(self, name: bytes, date: bytes, method: bytes, *, close: bool) -> bytes:
-        """Return the result of `render_reply`."""
+        """Serialise the complete HTTP/1.1 response. `name` identifies this instance in Proxy-Status."""
         if not self._head or date != self._date or name != self._name:
             self._head = render_head(self._reply, len(self.body), name, date)
             self._name, self._date, self._message = name, date, b""
+            self.fields_memo = None
         if close or method == b"HEAD":
             return finish_message(self._head, self.body_for(method), close=close)
         if not self._message:

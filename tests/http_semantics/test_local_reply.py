@@ -11,7 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.http.error_pages import render_error_page
-from lb.http.local_reply import PROXY_ERRORS, render_reply
+from lb.http.local_reply import PROXY_ERRORS
+from lb.http.prepared_replies import PreparedReply
 from lb.http.reply import Reply
 
 DATE = b"Tue, 24 Nov 2026 15:00:00 GMT"
@@ -40,7 +41,7 @@ def parse(data: bytes, method: str) -> tuple[h11.Response, bytes]:
 def test_replies_are_valid(method: str, status: int, end: str, detail: str) -> None:
     reply = Reply(status, end, detail)
 
-    data = render_reply(reply, name=b"lb-0", date=DATE, close=False, method=method.encode())
+    data = PreparedReply(reply).render(b"lb-0", DATE, method.encode(), close=False)
 
     response, body = parse(data, method)
     fields = dict(response.headers)
@@ -59,7 +60,7 @@ def test_replies_are_valid(method: str, status: int, end: str, detail: str) -> N
 def test_proxy_status_names_the_setting() -> None:
     reply = Reply(413, "too_large", 'over route."up".body_max')
 
-    data = render_reply(reply, name=b"lb-0", date=DATE, close=True, method=b"POST")
+    data = PreparedReply(reply).render(b"lb-0", DATE, b"POST", close=True)
 
     response, _ = parse(data, "POST")
     status = dict(response.headers)[b"proxy-status"]
@@ -74,7 +75,7 @@ def test_error_page_expands_only_known_placeholders() -> None:
 
     assert asked.body == "<p>502 Bad Gateway: &lt;refused&gt; {id} (7-1, app)</p>"
     assert plain.body == "<style>p { color: red }</style>"
-    data = render_reply(asked, name=b"lb-0", date=DATE, close=True, method=b"GET")
+    data = PreparedReply(asked).render(b"lb-0", DATE, b"GET", close=True)
     assert dict(parse(data, "GET")[0].headers)[b"content-type"] == b"text/html; charset=utf-8"
 
 

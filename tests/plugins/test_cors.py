@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from lb.builtin.cors.hooks import PREFLIGHT_CACHED_CHARS_MAX, PREFLIGHTS_CACHED_MAX
 from lb.errors import ClientError, OperatorError
-from lb.testing import Received, call, make
+from lb.testing import Outcome, Received, call, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "cors.py"
 ONE = {"origins": ["https://a.example"]}
@@ -40,6 +41,21 @@ def test_preflight_from_an_unknown_origin_is_refused() -> None:
     assert got.status == 403
     assert "access-control-allow-origin" not in got.headers
     assert "Origin" in (got.headers.get("vary") or "")
+
+
+def test_each_preflight_gets_its_own_requested_headers() -> None:
+    plugin = make(PLUGIN, ONE)
+    head = "OPTIONS /\nOrigin: https://a.example\nAccess-Control-Request-Method: PUT"
+
+    def ask(names: str) -> Outcome:
+        return call(plugin, f"{head}\nAccess-Control-Request-Headers: {names}")
+
+    first, long = ask("x-a").reply, "x" * (PREFLIGHT_CACHED_CHARS_MAX + 1)
+    assert ask("x-a").reply is first
+    assert ask(long).reply is not ask(long).reply
+    for names in (*(f"x-{each}" for each in range(PREFLIGHTS_CACHED_MAX)), long):
+        assert ask(names).received.headers.get("access-control-allow-headers") == names
+    assert ask("x-a").reply is not first, "the number of stored replies is limited"
 
 
 def test_options_request_that_is_not_a_preflight_is_forwarded() -> None:

@@ -422,10 +422,13 @@ class Http2Stream(Client):
         connection = self._connection
         if self.listener.http3:
             reply = reply_with_alt_svc(reply, self.listener, connection.address)
-        data = connection.worker.render_reply(reply, close=False, method=method)
-        head, _, body = data.partition(b"\r\n\r\n")
-        line, _, lines = head.partition(b"\r\n")
-        fields = [(b":status", line[9:12]), *lines_to_fields(b"\r\n" + lines)]
+        worker = connection.worker
+        prepared = worker.replies.get(reply)
+        data, body = prepared.render(worker.via, worker.date, method, close=False), prepared.body_for(method)
+        fields = prepared.fields_memo
+        if fields is None:
+            line, _, lines = data.partition(b"\r\n\r\n")[0].partition(b"\r\n")
+            fields = prepared.fields_memo = [(b":status", line[9:12]), *lines_to_fields(b"\r\n" + lines)]
         if reply.outcome != "ok" and grpc.is_grpc(self._request):
             own_names = (b"date", b"proxy-status")
             fields = [

@@ -27,7 +27,7 @@ class LaterConfig(IpFilter.Config):
     {NEW_SETTING}: bool = False
 
 IpFilter.Config = LaterConfig
-IpFilter.on_request = lambda self, req: None
+IpFilter._decide = lambda self, client: (True, "")
 """,
     "config/load.py": """
 def validate_config(files, *args, validate=validate_config):

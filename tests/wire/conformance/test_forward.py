@@ -490,6 +490,27 @@ def test_a_host_with_one_route_needs_one_entry_in_the_route_cache() -> None:
         assert [ask("/1"), ask("/2")] == ["app", "403"]
 
 
+def test_fixed_response_is_in_the_route_cache_until_a_reload() -> None:
+    moved = Route("site", hosts=("a",), respond=Respond(301, "https://one.example/"))
+    listener = Listener("web", ("127.0.0.1:0",), upstream=None, ready_path="/ready")
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin], listener=listener, routes=(moved,)) as proxy,
+        proxy.connect() as sock,
+    ):
+
+        def ask(path: str) -> bytes:
+            sock.sendall(f"GET {path} HTTP/1.1\r\nHost: a\r\n\r\n".encode())
+            return read_response(sock)[0]
+
+        assert all(b"\r\nLocation: https://one.example/\r\n" in ask(path) for path in ("/1", "/2"))
+        assert ask("/ready").startswith(b"HTTP/1.1 200")
+        assert proxy.call(lambda: len(proxy.server.config.route_cache)) == 1
+        changed = replace(moved, respond=Respond(301, "https://two.example/"))
+        proxy.install(replace(proxy._plans, routes=(changed,)))
+        assert b"\r\nLocation: https://two.example/\r\n" in ask("/1")
+
+
 def test_route_cache_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live_config, "ROUTE_CACHE_MAX", 3)
     routes = [Route("a", path="/a", upstream="app"), Route("b", path="/b", upstream="app")]
