@@ -219,12 +219,15 @@ class ResponseHead:
 
     `body_version` is set if the body is a whole static file or a cached response for all clients. Equal
     versions mean equal bodies. A copy of the head has no version.
+
+    `has_whole_payload` is set if the body has no declared length, but all of it is passed on with the head.
     """
 
     __slots__ = (
         "body_version",
         "effective_status",
         "fields",
+        "has_whole_payload",
         "hpack_memo",
         "memo",
         "memo_key",
@@ -242,6 +245,7 @@ class ResponseHead:
         self.fields = fields
         self.effective_status = fields.grpc_status or status
         self.body_version = b""
+        self.has_whole_payload = False
         self.memo = self.memo_key = b""  # used by `forwarding.encode_head_cached`
         self.hpack_memo: HpackMemo | None = None  # used by `translate.reusable_header_block`
 

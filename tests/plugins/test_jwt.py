@@ -151,6 +151,28 @@ def test_malformed_token_is_refused_without_raising(odd: str) -> None:
     )
 
 
+@pytest.mark.parametrize("algorithm", ["HS256", "HS512"], ids=["allowed", "other algorithm"])
+def test_malformed_payload_is_reported_whatever_the_header_says(algorithm: str) -> None:
+    header, _, signature = secret_token(algorithm=algorithm).split(".")
+
+    assert rejection_reason(make_plugin(), f"{header}.A.{signature}") == "the token is malformed"
+
+
+def test_header_of_several_tokens_is_read_once_and_without_a_payload(monkeypatch: pytest.MonkeyPatch) -> None:
+    read: list[str] = []
+    original = jwt.get_unverified_header
+
+    def spy(text: str) -> Any:
+        read.append(text)
+        return original(text)
+
+    monkeypatch.setattr(jwt, "get_unverified_header", spy)
+    plugin = make_plugin()
+
+    assert [status(plugin, secret_token({"sub": name})) for name in "ab"] == [200, 200]
+    assert read == [secret_token().partition(".")[0] + ".."]
+
+
 @given(st.data())
 def test_tampered_token_is_refused(data: st.DataObject) -> None:
     good = secret_token()

@@ -209,7 +209,7 @@ class ResponseBufferFilter(ResponseFilter):
     def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
         """Forward the headers, and start buffering unless the response is complete or has to be streamed."""
         exchange = self._exchange
-        has_more = body is not None and head.fields.length != len(payload)
+        has_more = body is not None and head.fields.length != len(payload) and not head.has_whole_payload
         if has_more and exchange.request_complete and not self._must_stream(head):
             self.start_buffering()
         else:
