@@ -161,7 +161,7 @@ class AdminServer(Server):
             self.clients,
             self.requests,
             self.request_lists,
-            ReadHandlers(instance, self.figures.fresh_stats, self._alarms.monitor),
+            ReadHandlers(instance, self.figures, self._alarms.monitor),
             BackendHandlers(instance, writes),
             BackendGroupHandlers(instance, writes),
             ActionHandlers(instance, self._recent),

@@ -29,10 +29,12 @@ import struct
 import zlib
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import field
-from itertools import islice, repeat
-from operator import add
+from functools import cache
+from itertools import compress, islice, repeat
+from operator import add, ne
 from typing import NamedTuple, Protocol
 
 from lb.errors import InternalError
@@ -390,13 +392,7 @@ class MetricsSnapshot:
         present = self._live_owners() if self._retired else set()
         for block in self._retired:
             for name, series in block.read():
-                current = sums.get(name, {})
-                wanted = {
-                    labels: values
-                    for labels, values in series.items()
-                    if labels in current or present.issuperset(_config_objects_in_labels(labels))
-                }
-                _add_to_series_sums(sums, name, wanted)
+                _add_to_series_sums(sums, name, _still_existing(series, sums.get(name, {}), present))
         lost = sum(sum(values[:SUM]) for values in sums.pop(OVERFLOW, {}).values())
         sums[DROPPED][()] = (sums[DROPPED][()][0] + lost,)
         self._sums = sums
@@ -409,6 +405,29 @@ class MetricsSnapshot:
         snapshot = MetricsSnapshot((), live_owners=self._live_owners, refresh=False)
         snapshot._blocks, snapshot._retired = list(self._blocks), list(self._retired)
         return snapshot.refresh()
+
+    def of_upstream(self, upstream: str) -> MetricsSnapshot:
+        """
+        Return a snapshot of only the series with this upstream's label that are not zero.
+
+        It reads each name from the blocks on first use, so its cost does not depend on other upstreams.
+        """
+        blocks, retired, live_owners = list(self._blocks), list(self._retired), cache(self._live_owners)
+
+        def read(name: str) -> dict[Labels, Values]:
+            sums: dict[str, dict[Labels, Values]] = {name: {}}
+            for block in blocks:
+                _add_to_series_sums(sums, name, block.read_upstream(name, upstream))
+            for block in retired:
+                if series := block.read_upstream(name, upstream):
+                    current = {labels for each in blocks for labels in each.labels_of(name, upstream)}
+                    current.update(sums[name])
+                    if not current.issuperset(series):
+                        series = _still_existing(series, current, live_owners())
+                    _add_to_series_sums(sums, name, series)
+            return sums[name]
+
+        return MetricsSnapshot.derived(read)
 
     def total(self, name: str, **labels: str) -> float:
         """Return the sum of a counter's or gauge's series that carry these labels."""
@@ -473,6 +492,17 @@ class MetricsSnapshot:
         return groups
 
 
+def _still_existing(
+    retired: dict[Labels, Values], current: Container[Labels], present: set[OwnerKey]
+) -> dict[Labels, Values]:
+    """Return the series of a retired block that a `current` worker has too, or whose owners are `present`."""
+    return {
+        labels: values
+        for labels, values in retired.items()
+        if labels in current or present.issuperset(_config_objects_in_labels(labels))
+    }
+
+
 def _add_to_series_sums(sums: dict[str, dict[Labels, Values]], name: str, more: dict[Labels, Values]) -> None:
     """Add one block's series of `name` to `sums`, which may keep and modify `more`."""
     series = sums.setdefault(name, more)
@@ -488,10 +518,38 @@ def _add_to_series_sums(sums: dict[str, dict[Labels, Values]], name: str, more: 
             series[labels] = tuple(map(add, before, values))
 
 
+class _UpstreamSeries:
+    """One upstream's series of one name in a block, with their ascending byte offsets."""
+
+    __slots__ = ("_all_values", "labels", "offsets")
+
+    def __init__(self) -> None:
+        self.labels: list[Labels] = []
+        self.offsets: list[int] = []
+        self._all_values: struct.Struct | None = None
+
+    def read_nonzero(self, name: str, raw: mmap.mmap | bytes) -> dict[Labels, Values]:
+        """Read the series that are not zero. One call fetches all, so that an unused one costs little."""
+        slots = _slot_count(name)
+        if self._all_values is None:
+            code = "q" if slots == 1 else f"{8 * slots}s"
+            ends = (0, *(offset + 8 * slots for offset in self.offsets))
+            gaps = (offset - end for offset, end in zip(self.offsets, ends, strict=False))
+            self._all_values = struct.Struct("=" + "".join([f"{gap}x{code}" for gap in gaps]))
+        if self._all_values.size > len(raw):  # The block's header is corrupt.
+            return {}
+        values = self._all_values.unpack_from(raw)
+        if slots == 1:
+            return dict(zip(compress(self.labels, values), zip(filter(None, values)), strict=True))
+        is_used = list(map(ne, values, repeat(bytes(8 * slots))))
+        unpacked = map(struct.Struct(f"{slots}q").unpack, compress(values, is_used))
+        return dict(zip(compress(self.labels, is_used), unpacked, strict=True))
+
+
 @dataclass(frozen=True, slots=True)
 class _Layout:
     """
-    Where the series are in a block. It is never modified, because several threads may read it.
+    Where the series are in a block. Only `by_upstream` is modified, because several threads may read it.
 
     Attributes:
         edits: The block's `EDITS` value, or None if the layout must not be used for another copy.
@@ -499,6 +557,7 @@ class _Layout:
         head_indexes: The word indexes of the heads of all records, including the holes.
         heads: The words at those indexes.
         end: The word index that follows the last record.
+        by_upstream: The results of `upstream_series`, by name and upstream.
     """
 
     edits: int | None = None
@@ -506,6 +565,19 @@ class _Layout:
     head_indexes: array[int] = field(default_factory=lambda: array("q"))
     heads: array[int] = field(default_factory=lambda: array("q"))
     end: int = HEADER_WORDS
+    by_upstream: dict[str, dict[str, _UpstreamSeries]] = field(default_factory=dict)
+
+    def upstream_series(self, name: str, upstream: str) -> _UpstreamSeries:
+        """Return an upstream's series of a name that has the label `upstream`."""
+        groups = self.by_upstream.get(name)
+        if groups is None:
+            groups, position = defaultdict(_UpstreamSeries), FAMILIES[name].labels.index("upstream")
+            for labels, offset in zip(*self.series.get(name, ([], [])), strict=True):
+                group = groups[labels[position][1]]
+                group.labels.append(labels)
+                group.offsets.append(offset)
+            self.by_upstream[name] = groups  # Publish only when complete.
+        return groups.get(upstream) or _UpstreamSeries()
 
     def is_prefix_of(self, words: memoryview) -> bool:
         """Whether a block still starts with these records. A record's head has the checksum of its text."""
@@ -533,15 +605,37 @@ class _WorkerMetricsReader:
         """Yield each name with the current values of its series."""
         if self._memory is None:
             return
-        raw, edits = _consistent_copy(self._memory)
-        layout = self._layout
-        if edits is None or edits != layout.edits:
-            layout = self._layout = _parse_layout(raw, edits, layout)
+        raw, layout = self._copy(self._memory)
         for name, (labels, offsets) in layout.series.items():
             unpack = struct.Struct(f"{_slot_count(name)}q").unpack_from
             # The offsets ascend. They exceed the copy only if the block's header is corrupt.
             within = offsets[: bisect_right(offsets, len(raw) - 8 * _slot_count(name))]
             yield name, dict(zip(labels, map(unpack, repeat(raw), within), strict=False))
+
+    def read_upstream(self, name: str, upstream: str) -> dict[Labels, Values]:
+        """Return an upstream's series of `name` that are not zero. Only a new layout needs a copy."""
+        memory, layout = self._memory, self._layout
+        if memory is None:
+            return {}
+        if _read_word(memory, EDITS) == layout.edits:
+            memory_fence()
+            series = layout.upstream_series(name, upstream).read_nonzero(name, memory)
+            memory_fence()
+            if _read_word(memory, EDITS) == layout.edits:
+                return series
+        raw, layout = self._copy(memory)
+        return layout.upstream_series(name, upstream).read_nonzero(name, raw)
+
+    def labels_of(self, name: str, upstream: str) -> list[Labels]:
+        """Return the labels of all of an upstream's series of `name`, as of the last read."""
+        return self._layout.upstream_series(name, upstream).labels
+
+    def _copy(self, memory: mmap.mmap) -> tuple[bytes, _Layout]:
+        raw, edits = _consistent_copy(memory)
+        layout = self._layout
+        if edits is None or edits != layout.edits:
+            layout = self._layout = _parse_layout(raw, edits, layout)
+        return raw, layout
 
     def close(self) -> None:
         if self._memory is not None:

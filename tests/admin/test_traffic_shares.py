@@ -113,3 +113,19 @@ def test_demo_reports_once_that_traffic_leaves_and_returns() -> None:
         "traffic is leaving backend a",
         "traffic has returned to backend a",
     ]
+
+
+@pytest.mark.parametrize("counts", [(0, 0), (52, 48), (95, 5)])
+def test_single_backend_has_the_same_figures_as_in_its_upstream(
+    counts: tuple[int, int], admin_api: AdminHarness
+) -> None:
+    meters, keys = admin_api.instance.meters, admin_api.instance.store.registry.upstreams["app"].backends
+    until(lambda: admin_api.get("/v1/overview").plain["coverage"]["window_s"], "the first sample")
+    for key, count in zip(keys, counts, strict=True):
+        labels = {"upstream": "app", "backend": key}
+        meters.view[meters.counter("lb_backend_requests_total", **labels, code="5xx")] += count
+        meters.observe(meters.histogram("lb_backend_first_byte_seconds", **labels), 0.01)
+
+    singles = [admin_api.get(f"/v1/upstreams/app/backends/{key}").plain for key in keys]
+
+    assert singles == admin_api.get("/v1/upstreams/app").plain["backends"]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
@@ -23,15 +23,17 @@ from lb.admin.framework.middleware import (
     wants_cluster_view,
 )
 from lb.admin.framework.operation_decorator import BACKEND, READ_PARAMS, UPSTREAM, Operation, Permission
+from lb.admin.peers.cluster_figures import ClusterFigures
 from lb.admin.peers.peer_calls import backend_statuses_by_member
 from lb.admin.stats.backend_status import backend_status
 from lb.admin.stats.figures import REQUEST, percentiles
 from lb.admin.stats.host_status import HostSummarizer
 from lb.admin.stats.recent_stats import TrafficStats
+from lb.admin.stats.traffic_shares import PoolWeights
 from lb.admin.views import (
     CHANGES_MAX,
     BackendViews,
-    backend_dict_with_share,
+    backend_dict,
     cluster_summary_dict,
     instance_status_dict,
     linearize_read,
@@ -63,23 +65,23 @@ T = TypeVar("T")
 
 
 Views = Replies[BackendViews]
-FiguresSource = Callable[[web.Request], Awaitable[TrafficStats]]  # Handles `?instance`.
 
 
 class ReadHandlers:
     """Handlers for read-only GET operations."""
 
-    def __init__(self, instance: ControllerApi, figures: FiguresSource, alarms: AlarmSource) -> None:
+    def __init__(self, instance: ControllerApi, figures: ClusterFigures, alarms: AlarmSource) -> None:
         self._instance = instance
         self._alarms = alarms
         self._figures = figures
+        self._weights = PoolWeights()
         self._hosts = HostSummarizer(instance)
 
     @Operation("GET", "/v1/status", Permission.READ, params="instance")
     async def status(self, request: web.Request) -> JsonResponse[api.Status]:
         """Get the status of this instance."""
         instance = self._instance
-        stats = await self._figures(request)
+        stats = await self._figures.fresh_stats(request)
         cluster = instance.cluster.status()
         summary = instance_status_dict(instance, cluster)
         traffic, alarms = await run_in_thread(
@@ -114,7 +116,7 @@ class ReadHandlers:
             if not entries:  # Reading the counters of thousands of backends is slow.
                 return self._respond_with_etag({"revision": revision, "upstreams": []}, revision)
 
-        stats = await self._figures(request)
+        stats = await self._figures.fresh_stats(request)
 
         def render() -> str:
             chunks = []
@@ -137,7 +139,7 @@ class ReadHandlers:
         """Get an upstream and its backends."""
         name = request.match_info["upstream"]
         views = await self._apply_consistent_and_view_params(request, name)
-        instance, stats = self._instance, await self._figures(request)
+        instance, stats = self._instance, await self._figures.fresh_stats(request)
         entry = upstream_entry(instance, require_upstream(instance, name))
         data = await run_in_thread(lambda: upstream_dict(instance, stats, name, entry))
         if "instance" in request.query:
@@ -152,14 +154,19 @@ class ReadHandlers:
         """Get a backend."""
         name = request.match_info["upstream"]
         views = await self._apply_consistent_and_view_params(request, name)
-        instance, stats = self._instance, await self._figures(request)
-        entry = upstream_entry(instance, require_upstream(instance, name))
-        key = require_backend_key(name, entry, request.match_info["backend"])
-        data = await run_in_thread(
-            lambda: backend_dict_with_share(instance, stats, name, entry.backends[key])
-        )
-        if "instance" in request.query:
-            data["coverage"] = stats.coverage()
+        instance, text = self._instance, request.match_info["backend"]
+        shows_coverage = "instance" in request.query
+
+        def describe(stats: TrafficStats) -> tuple[str, api.Backend]:
+            entry = upstream_entry(instance, require_upstream(instance, name))
+            key = require_backend_key(name, entry, text)
+            data = backend_dict(instance, stats, name, entry.backends[key])
+            data["share"] = stats.shares(instance).of_backend(name, key, self._weights)
+            if shows_coverage:
+                data["coverage"] = stats.coverage()
+            return key, data
+
+        key, data = await self._figures.with_upstream_stats(request, name, describe)
         if views is not None:
             data["members"] = _views_for_backend(views, name, key)
             data["unreachable"] = self._members_without_view(views)

@@ -126,6 +126,15 @@ class ClusterFigures:
         """Return the current statistics of the instances that a request selects."""
         return await self.stats(self.selection(request), fresh=True)
 
+    async def with_upstream_stats(
+        self, request: web.Request, upstream: str, work: Callable[[TrafficStats], T]
+    ) -> T:
+        """Run `work` in a thread on `fresh_stats`, which may cover only the backends of `upstream`."""
+        if self.selection(request) == self._instance.name:
+            return await self.recent.upstream_stats(upstream, work)
+        stats = await self.fresh_stats(request)
+        return await run_in_thread(lambda: work(stats))
+
     async def history(self, selection: str) -> api.Traffic:
         """Return the traffic history of a `selection`."""
         if selection == self._instance.name:

@@ -7,10 +7,10 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
 from time import monotonic
-from typing import Final
+from typing import Final, TypeVar
 
 from lb.admin import api_types as api
-from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
+from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
 from lb.admin.stats import failure_summary
 from lb.admin.stats.backend_comparison import (
     FAILING,
@@ -44,6 +44,8 @@ UNKNOWN_PROXIES: Final = "lb_untrusted_forwarded_total", "listener", "proto"
 # Minimum fraction of requests, so that one client forging the header raises no alarm.
 UNKNOWN_FRACTION: Final = 0.5
 
+T = TypeVar("T")
+
 
 class RecentStats:
     """
@@ -69,20 +71,25 @@ class RecentStats:
         """Take the next sample, which moves the window forward."""
         self._samples = (*self._samples[-WINDOW_SAMPLES:], CounterSample(monotonic(), reading).as_baseline())
 
-    def stats(self, reading: MetricsSnapshot) -> TrafficStats:
-        """Return this instance's statistics for the window that ends with `reading`."""
+    async def upstream_stats(self, upstream: str, work: Callable[[TrafficStats], T]) -> T:
+        """Run `work` in a thread, with current statistics that cover only the backends of one upstream."""
+        reading = self._instance.read_counters().of_upstream(upstream)
+        return await run_in_thread(lambda: work(self.stats(reading, upstream)))
+
+    def stats(self, reading: MetricsSnapshot, only: str | None = None) -> TrafficStats:
+        """Return statistics for the window that ends with `reading`, which may be `only` an upstream's."""
         now = CounterSample(monotonic(), reading)
         # The counters outlive the controller, so counts from before the first sample are not recent.
         figures = Figures.between(self._samples[0] if self._samples else now, now)
         members = Replies({self._instance.name: figures}, {})
         registry = self._instance.store.registry
-        recovered = partial(self._find_recovered, figures)
+        recovered = partial(self._find_recovered, figures, only)
         return TrafficStats(
             figures, reading, members, {}, registry, lasting=self.lasting_problems, recovered=recovered
         )
 
     def _find_recovered(
-        self, figures: Figures, failing: Mapping[BackendKey, BackendTraffic]
+        self, figures: Figures, only: str | None, failing: Mapping[BackendKey, BackendTraffic]
     ) -> set[BackendKey]:
         """Return those of the `failing` backends whose failures are over. This may run in a thread."""
         totals = read_traffic(replace(figures, recent=figures.totals)) if failing else {}
@@ -95,7 +102,8 @@ class RecentStats:
             last_failures[upstream, key] = last
             if last.is_over(total.requests, self._healthy_since(upstream, key)):
                 recovered.add((upstream, key))
-        self._last_failures = last_failures
+        others = {ident: each for ident, each in self._last_failures.items() if only not in (None, ident[0])}
+        self._last_failures = others | last_failures
         return recovered
 
     def _healthy_since(self, upstream: str, key: str) -> float:

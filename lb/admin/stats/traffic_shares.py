@@ -6,8 +6,9 @@ The reason comes from the same counters as the share, so both cover the same per
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from functools import cached_property
 from math import sqrt
 from typing import Final, NamedTuple
 
@@ -26,6 +27,7 @@ from lb.admin.stats.backend_comparison import (
 from lb.admin.stats.backend_status import StatusReader
 from lb.admin.stats.figures import Figures
 from lb.balance import LOAD_BLIND_POLICIES
+from lb.registry.values import BackendEntry, UpstreamEntry
 from lb.support.wall_clock import wall_time
 
 # A share differs if it is off by this fraction, and by this many standard deviations.
@@ -90,6 +92,14 @@ class _Group(NamedTuple):
         tolerance = max(TOLERANCE * expected, SIGMAS * sqrt(expected * (1 - share)))
         return member.requests - expected if abs(member.requests - expected) > tolerance else 0.0
 
+    def describe(self, member: ShareSample, cause: str) -> api.TrafficShare:
+        return {
+            "actual": round(member.requests / self.requests, 6) if self.requests else None,
+            "configured": round(self.share_of(member), 6),
+            "cause": cause,
+            "reason": REASONS.get(cause, ""),
+        }
+
 
 def compare_shares(
     pool: Mapping[str, ShareSample], *, follows_load: bool, prefers_zone: bool = False
@@ -104,10 +114,8 @@ def compare_shares(
     # A backend that was drained or changed in the period took requests that the present weights do not show.
     serving = _Group.of([each for each in pool.values() if each.weight])
     steady = _Group.of([each for each in pool.values() if each.weight and not each.has_changed])
-    total = whole.requests
     shares: dict[str, api.TrafficShare] = {}
     for key, each in pool.items():
-        configured = whole.share_of(each)
         if not (difference := whole.difference(each)):
             cause = ""
         elif each.known_cause:
@@ -124,12 +132,7 @@ def compare_shares(
             cause = "zone"
         else:
             cause = "changed" if each.has_changed else "busy" if follows_load else "affinity"
-        shares[key] = {
-            "actual": round(each.requests / total, 6) if total else None,
-            "configured": round(configured, 6),
-            "cause": cause,
-            "reason": REASONS.get(cause, ""),
-        }
+        shares[key] = whole.describe(each, cause)
     return shares
 
 
@@ -148,6 +151,27 @@ def highlights(symptoms: Sequence[Symptom], share: api.TrafficShare | None) -> d
     return found
 
 
+def _serving_weight(backend: BackendEntry) -> int:
+    return backend.weight if backend.is_active and not backend.backup else 0
+
+
+class PoolWeights:
+    """Remembers the total weights in one version of an upstream, which take long to add up."""
+
+    def __init__(self) -> None:
+        self._known: tuple[UpstreamEntry | None, Mapping[str, int]] = None, {}
+
+    def by_host(self, entry: UpstreamEntry) -> Mapping[str, int]:
+        """Return the total `ShareSample.weight` of the backends that serve each host name."""
+        known, weights = self._known
+        if known is not entry:
+            weights = Counter()
+            for backend in entry.backends.values():
+                weights[backend.host] += _serving_weight(backend)
+            self._known = entry, weights
+        return weights
+
+
 class ShareReader:
     """Computes the shares in the recent part of `figures`. With thousands of backends, use a thread."""
 
@@ -162,11 +186,35 @@ class ShareReader:
         self._traffic = traffic
         self._symptoms = symptoms
         self._window_start = wall_time() - figures.window_s
-        self._ejections = figures.recent.sum_by("lb_ejections_total", "upstream", "backend")
+        self._figures = figures
         self._shares: dict[str, dict[str, api.TrafficShare]] = {}
         self.upstreams_with_traffic = {
             name for name, backends in traffic.items() if any(each.requests for each in backends.values())
         }
+
+    @cached_property
+    def _ejections(self) -> Mapping[tuple[str, ...], float]:
+        return self._figures.recent.sum_by("lb_ejections_total", "upstream", "backend")
+
+    def of_backend(self, upstream: str, key: str, weights: PoolWeights) -> api.TrafficShare | None:
+        """Return one share. Only the cause of a difference needs the status of the other backends."""
+        entry = self._entry_with_shares(upstream)
+        if entry is None or (backend := entry.backends.get(key)) is None:
+            return None
+        requests = {
+            each: traffic.requests
+            for each, traffic in self._traffic.get(upstream, {}).items()
+            if each in entry.backends and entry.backends[each].host == backend.host
+        }
+        own = ShareSample(_serving_weight(backend), requests.get(key, 0))
+        whole = _Group(weights.by_host(entry)[backend.host], sum(requests.values()))
+        return self.of(upstream).get(key) if whole.difference(own) else whole.describe(own, "")
+
+    def _entry_with_shares(self, upstream: str) -> UpstreamEntry | None:
+        settings = self._instance.config.upstream.get(upstream)
+        if settings is None or settings.primary:
+            return None
+        return self._instance.store.registry.upstreams.get(upstream)
 
     def of(self, upstream: str) -> Mapping[str, api.TrafficShare]:
         """Return an upstream's shares by backend key. An upstream with `primary` has none."""
@@ -177,14 +225,14 @@ class ShareReader:
     def _compute(self, upstream: str) -> dict[str, api.TrafficShare]:
         registry = self._instance.store.registry
         settings = self._instance.config.upstream.get(upstream)
-        entry = registry.upstreams.get(upstream)
+        entry = self._entry_with_shares(upstream)
         deploy = registry.deploys.get(upstream)
-        if entry is None or settings is None or settings.primary:
+        if entry is None or settings is None:
             return {}
         statuses = StatusReader(self._instance, upstream)
         pools: defaultdict[str, dict[str, ShareSample]] = defaultdict(dict)  # By host name.
         for key, backend in entry.backends.items():
-            weight = backend.weight if backend.is_active and not backend.backup else 0
+            weight = _serving_weight(backend)
             if upstream not in self.upstreams_with_traffic:
                 pools[backend.host][key] = ShareSample(weight, 0)
                 continue
