@@ -24,6 +24,7 @@ def upstream() -> Iterator[LiveUpstream]:
         upstream.install(DEFAULTS, ENDPOINTS, {}, {})
         upstream.on_tick(0.0)
         yield upstream
+    vars(upstream).clear()  # Pytest keeps the upstream, whose shared counts have a descriptor.
 
 
 def in_flight_after_tick(upstream: LiveUpstream) -> int:
