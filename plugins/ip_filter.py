@@ -102,6 +102,8 @@ class IpFilter(Plugin["IpFilter.Config"], ExplainsVerdict, FiltersAddresses):
         """Stop following the files."""
         for each in self._files:
             each.observers.discard(self._on_list_change)
+        # A large list has a descriptor, which must not wait for the garbage collector.
+        del self._files, self._deny_files, self._allow_files
 
     def _on_list_change(self) -> None:
         self._gate.reset(self._refusal())
