@@ -45,6 +45,7 @@ class DiskThreads:
         self._jobs = SimpleQueue()
         self._threads: list[threading.Thread] = []
         self._closed = False
+        self._last_job: Callable[[], None] | None = None
         self.pending = 0
 
     def submit(self, job: Callable[[], T], on_done: Callable[[T | OSError], None]) -> None:
@@ -63,11 +64,22 @@ class DiskThreads:
         self.pending += 1
         self._jobs.put((job, on_done))
 
-    def close(self) -> None:
-        """Stop the threads once no job is pending. In-flight responses may still submit jobs."""
-        self._closed = True
+    def close(self, last_job: Callable[[], None] | None = None) -> None:
+        """
+        Stop the threads once no job is pending. In-flight responses may still submit jobs.
+
+        `last_job` runs just before that, so it can clean up after the other jobs.
+        """
+        self._closed, self._last_job = True, last_job
         if not self.pending:
+            self._finish()
+
+    def _finish(self) -> None:
+        job, self._last_job = self._last_job, None
+        if job is None:
             self._stop_threads()
+        else:
+            self.submit(job, lambda _: None)
 
     def _stop_threads(self) -> None:
         for _ in self._threads:
@@ -78,12 +90,13 @@ class DiskThreads:
         while (item := self._jobs.get()) is not None:
             job, on_done = item
             result = run_job(job)
+            del item, job  # A file that only the job holds is released before the event loop continues.
             try:
                 self.loop.call_soon_threadsafe(self._on_job_done, on_done, result)
             except RuntimeError:  # The event loop is closed.
                 self._stop_threads()
                 return
-            del item, job, on_done, result  # Do not keep these alive until the next job.
+            del on_done, result  # Do not keep these alive until the next job.
 
     def _on_job_done(self, on_done: Callable[[Any], None], result: Any) -> None:
         self.pending -= 1
@@ -91,7 +104,7 @@ class DiskThreads:
             on_done(result)
         finally:
             if self._closed and not self.pending:
-                self._stop_threads()
+                self._finish()
 
 
 class OpenFile:

@@ -193,6 +193,25 @@ def test_hit_reads_its_file_about_twice_without_rwf_nowait(
         assert 1 <= sum(sizes) / len(media.content) < 2.5
 
 
+def test_closing_a_worker_closes_the_file_of_a_running_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pwrite = os.pwrite
+
+    def write_after_close(fd: int, data: bytes, offset: int) -> int:
+        if len(data) == MEDIUM:
+            until(lambda: disk.write_threads._closed, "the end of the worker")
+        return pwrite(fd, data, offset)
+
+    with on_disk(tmp_path, MediaScript(MEDIUM)) as (one, _):
+        disk = disk_of(one)
+        monkeypatch.setattr(os, "pwrite", write_after_close)
+        get(one)
+        until(lambda: disk.writers.used and disk.files.locks, "the start of the write")
+
+    assert not disk.files.locks
+
+
 def test_truncated_response_is_not_stored(tmp_path: Path) -> None:
     def script(connection: Connection, _: int) -> None:
         connection.request()
