@@ -43,11 +43,12 @@ def is_php_source(path: str, types: Mapping[str, str]) -> bool:
 
 def is_withheld_php_source(files: Files, path: str) -> bool:
     """Whether a route with these settings must treat a file as missing, because its name is PHP source's."""
-    if not files.beside_backends and _SCRIPT_EXTENSION.search(path.rpartition("/")[2].lower()) is None:
+    name = path.rpartition("/")[2].lower()
+    if (_EXTENSION if files.beside_backends else _SCRIPT_EXTENSION).search(name) is None:
         return False
     types = dict(files.types)
     if files.beside_fastcgi:  # The site is known to run PHP, so `a.php.txt` counts too.
-        found = _EXTENSION.findall(path.rpartition("/")[2].lower())
+        found = _EXTENSION.findall(name)
         if any(each not in types and _CERTAIN_EXTENSION.fullmatch(each) for each in found):
             return True
     return is_php_source(path, types)

@@ -18,7 +18,7 @@ from lb.fs.cached_open import CachedOpener
 from lb.fs.file_stamp import FileStamp, file_stamp, stamp_from_stat
 from lb.fs.mounts import read_mounts
 from lb.fs.private_paths import UNWATCHED, PrivatePaths
-from lb.fs.safe_open import ServableFile, fd_path, open_beneath
+from lb.fs.safe_open import ServableFile, open_beneath
 from lb.http.files.php_sources import START_BYTES, has_withheld_php_content, is_withheld_php_source
 from lb.http.files.static_paths import (
     CODINGS,
@@ -239,7 +239,7 @@ class FileLoader:
         )
         variant.is_direct = found.real_path == variant.name
         variant.real_path = variant.name if variant.is_direct else found.real_path
-        variant.location = os.fsencode(fd_path(file.fd))
+        variant.location = os.fsencode(found.location)
         variant.file = file
         variant.etag = self._validators.known_etag(variant.version, variant.size)
         if not variant.etag and variant.size > CACHED_BYTES_MAX:
