@@ -9,12 +9,14 @@ for cache misses, so they add no cost to other requests.
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from typing import Final
 
 from lb.http.header_lists import split_list_header
-from lb.http.message import RequestHead, ResponseHead, header_values
+from lb.http.message import RequestHead, ResponseHead, find_header_values, header_values
 
 MEDIA_TYPE_BYTES_MAX: Final = 256  # Bytes examined per media type, including parameters.
+TYPE_LISTS_CACHED_MAX: Final = 64  # Memoised Accept and Content-Type values of up to that many bytes.
 PATH_TAIL_MAX: Final = 512  # Bytes at the end of a path that are searched for a well-known API.
 EVENT_STREAM_HEADERS: Final = frozenset({b"content-type", b"x-accel-buffering"})  # for `is_event_stream`
 
@@ -83,7 +85,19 @@ def is_reconnecting_event_stream(method: bytes, head: ResponseHead) -> bool:
 
 
 def _has_stream_type(values: list[bytes]) -> bool:
-    return any(_STREAM_TYPES.match(item[:MEDIA_TYPE_BYTES_MAX]) for item in split_list_header(values))
+    if not values:
+        return False
+    header = b",".join(values)
+    return _lists_stream_type(header) if len(header) > MEDIA_TYPE_BYTES_MAX else _memoised_stream_type(header)
+
+
+def _lists_stream_type(header: bytes) -> bool:
+    return any(_STREAM_TYPES.match(item[:MEDIA_TYPE_BYTES_MAX]) for item in split_list_header([header]))
+
+
+@lru_cache(maxsize=TYPE_LISTS_CACHED_MAX)
+def _memoised_stream_type(header: bytes) -> bool:
+    return _lists_stream_type(header)
 
 
 def is_streaming(request: RequestHead, head: ResponseHead) -> bool:
@@ -97,7 +111,7 @@ def is_long_poll(request: RequestHead) -> bool:
     """Whether the response head may be delayed until an event occurs or generation finishes."""
     lines = request.fields.forwarded.lower()
     return (
-        _has_stream_type(header_values(lines, b"accept"))
+        _has_stream_type(find_header_values(lines, lines, b"accept"))
         or _RPC_CONTENT_TYPE.search(lines) is not None
         or b"\r\nconnect-protocol-version:" in lines
         or (b"\r\nprefer:" in lines and any(map(_PREFER_WAIT.search, header_values(lines, b"prefer"))))
@@ -108,8 +122,9 @@ def is_long_poll(request: RequestHead) -> bool:
 
 
 def _is_llm_api_request(request: RequestHead) -> bool:
-    path = request.target.partition(b"?")[0]
-    return request.method == b"POST" and _INFERENCE_PATHS.search(path[-PATH_TAIL_MAX:]) is not None
+    if request.method != b"POST":
+        return False
+    return _INFERENCE_PATHS.search(request.target.partition(b"?")[0][-PATH_TAIL_MAX:]) is not None
 
 
 def is_watch_or_follow_url(target: bytes) -> bool:

@@ -21,7 +21,7 @@ from lb.errors import ClientError
 from lb.http.caching.no_cache_reason import NoCacheCause, NoCacheReason
 from lb.http.conditional import parse_http_date
 from lb.http.header_policy import is_url_override_header, is_user_identity_header, punctuation_to_dashes
-from lb.http.message import header_values, memoise_by_name
+from lb.http.message import find_header_values, header_values, memoise_by_name
 from lb.http.name_folding import fold_names
 from lb.http.paths import normalise_path, percent_decode
 from lb.http.routes.routing import normalise_host
@@ -100,7 +100,7 @@ _AGE_LINE: Final = re.compile(rb"\r\nage:[^\r]*", re.I)
 CACHEABLE_STATUSES: Final = frozenset({200, 203, 204, 300, 301, 302, 303, 307, 308, 404, 410})
 DEFAULT_TTL_STATUSES: Final = frozenset({200, 301})  # A route's default `lifetime` applies to these.
 # Apart from Date and `is_tag_or_proxy_only_header`, `freshness_or_no_store_reason` reads only these
-# headers. `uncacheable_memo` relies on that. The values of the second group do not matter.
+# headers. `cacheability_memo` relies on that. The values of the second group do not matter.
 LIFETIME_AND_SHARING_HEADERS: Final = frozenset(
     {b"age", b"cache-control", b"cdn-cache-control", b"expires", b"vary"}
 )
@@ -273,6 +273,15 @@ def unconditional_no_store_reason(status: int, lines: bytes) -> NoCacheReason | 
     """Return a reason against storing a response that holds at any time, if there is one."""
     directives, targeted = _parse_directives(lines)
     return _no_store_reason(status, lines, directives, targeted=targeted)
+
+
+def has_fixed_lifetime(lines: bytes) -> bool:
+    """Whether it is certain that neither Date nor the time affects a response's lifetime."""
+    if header_values(lines, b"x-accel-expires"):
+        return False
+    if not header_values(lines, b"expires"):
+        return True
+    return _standard_lifetime(_parse_directives(lines)[0], b"", 0.0) is not None  # This overrides Expires.
 
 
 def is_304_without_cache_headers(status: int, lines: bytes) -> bool:
@@ -451,12 +460,13 @@ def effective_vary(lines: bytes, *, has_origin: bool) -> tuple[bytes, ...]:
     and a response to a request with an Origin (`has_origin`) varies by Origin unless it allows all
     origins.
     """
-    names = {*(parse_vary(lines) or ())}
-    if header_values(lines, b"content-encoding"):
+    lower = lines.lower()
+    names = {*(parse_vary(lines) or ())} if b"\r\nvary:" in lower else set()
+    if b"\r\ncontent-encoding:" in lower:
         names.add(b"accept-encoding")
-    if has_origin and header_values(lines, b"access-control-allow-origin") != [b"*"]:
+    if has_origin and find_header_values(lines, lower, b"access-control-allow-origin") != [b"*"]:
         names.add(b"origin")
-    return tuple(sorted(names))
+    return tuple(sorted(names)) if names else ()
 
 
 def variant_key(names: tuple[bytes, ...], lines: bytes) -> tuple[bytes, ...]:
@@ -491,7 +501,12 @@ def variant_key(names: tuple[bytes, ...], lines: bytes) -> tuple[bytes, ...]:
 
 def headers_to_store(lines: bytes) -> bytes:
     """Return the header lines to store, without Age and proxy-only headers. Each hit gets a new Age."""
-    return _AGE_LINE.sub(b"", strip_proxy_only_headers(lines))
+    return strip_age(strip_proxy_only_headers(lines))
+
+
+def strip_age(lines: bytes) -> bytes:
+    """Remove Age from a response's header lines."""
+    return _AGE_LINE.sub(b"", lines) if b"\r\nage:" in lines.lower() else lines
 
 
 def strip_proxy_only_headers(lines: bytes) -> bytes:

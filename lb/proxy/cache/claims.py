@@ -41,6 +41,8 @@ class FetchClaims:
         # Each item has a claim's digest and start time. The connection limits bound their number.
         self._own: dict[PendingFetch, tuple[bytes, float]] = {}
         self._followed: dict[PendingFetch, tuple[bytes, float, CacheSlot]] = {}
+        # A miss checks a claim, and then makes it. This has the last key, variant, salt and digest.
+        self._last_hashed: tuple[object, object, bytes, bytes] = None, None, b"", b""
         self._renew_timer: asyncio.TimerHandle | None = None
         self._poll_timer: asyncio.TimerHandle | None = None
 
@@ -115,7 +117,14 @@ class FetchClaims:
     def _digest(self, key: CacheKey, variant: tuple[bytes, ...]) -> bytes:
         """Return the digest of a claim, or b"" if no claims are in use."""
         ring = self._store.ring
-        return ring.digest(repr((key, variant)).encode()) if ring is not None and self._enabled else b""
+        if ring is None or not self._enabled:
+            return b""
+        last_key, last_variant, salt, digest = self._last_hashed
+        if last_key != key or last_variant != variant or salt != ring.salt:
+            salt = ring.salt
+            digest = ring.digest(repr((key, variant)).encode())
+            self._last_hashed = key, variant, salt, digest
+        return digest
 
     def _read(self, digest: bytes) -> tuple[float, float]:
         ring = self._store.ring

@@ -25,7 +25,7 @@ from lb.http.conditional import (
     request_conditions,
     satisfies_if_match,
 )
-from lb.http.message import RequestHead, ResponseHead, build_response_head, header_values
+from lb.http.message import RequestHead, ResponseHead, build_response_head, find_header_values
 from lb.http1.framing import BytesLike, ContentLengthReader
 from lb.proxy.cache.coalescing import PendingFetch
 from lb.proxy.cache.ring import Record
@@ -358,7 +358,10 @@ def file_of(record: Record) -> tuple[str, CacheKey] | None:
 
 
 def _validators(lines: bytes) -> tuple[bytes, bytes]:
-    return b"".join(header_values(lines, b"etag")[:1]), b"".join(header_values(lines, b"last-modified")[:1])
+    lower = lines.lower()
+    etags = find_header_values(lines, lower, b"etag")
+    dates = find_header_values(lines, lower, b"last-modified")
+    return etags[0] if etags else b"", dates[0] if dates else b""
 
 
 class EntryPins:

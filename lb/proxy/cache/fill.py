@@ -22,6 +22,7 @@ from lb.http.caching.cache_policy import (
     merge_304_headers,
     parse_cache_tags,
     proxy_only_lines,
+    strip_age,
     strip_if_match,
     strip_proxy_only_headers,
     variant_key,
@@ -196,7 +197,7 @@ class CacheFill(ResponseFilter):
                 self.send_end(now)
         else:
             full = self._as_full_response(head, now) if head.status == PARTIAL_CONTENT else head
-            signature = self._cache.uncacheable.signature(
+            signature = self._cache.cacheability.signature(
                 full.status, full.fields.forwarded, personal=self._identity is None
             )
             if full.status in PARTIAL_STATUSES:
@@ -253,7 +254,7 @@ class CacheFill(ResponseFilter):
             entry.set_body(b"".join(self._pieces))
             entry.stored_at = monotonic()
             store, size = self._cache.shared.store, len(entry.body)
-            unsent = sum(map(len, self._read_ahead))
+            unsent = self._read_ahead_bytes
             if unsent and store.fits_slow_reader_quota(entry.size - self._pinned):
                 self._read_ahead.clear()
             else:
@@ -351,6 +352,10 @@ class CacheFill(ResponseFilter):
     def _has_unsent(self) -> bool:
         """Whether the client has yet to get something that is already here."""
         return bool(self._read_ahead) or (self._reader is not None and not self._reader.done)
+
+    @property
+    def _read_ahead_bytes(self) -> int:
+        return sum(map(len, self._read_ahead)) if self._read_ahead else 0
 
     def _grant_read_ahead_or_throttle(self) -> bool:
         """
@@ -567,14 +572,16 @@ class CacheFill(ResponseFilter):
             return
         if not head.fields.has_date:
             lines += b"\r\nDate: " + exchange.worker.date
-        stored_head = head.status, head.text, headers_to_store(lines)
+        has_proxy_lines = not signature
+        stored_head = head.status, head.text, headers_to_store(lines) if has_proxy_lines else strip_age(lines)
         entry = self._entry = CacheEntry(slot, stored_head, freshness, self._fetched_at)
         entry.length = head.fields.length
         self._set_variant(entry)
         slot.vary = entry.vary
-        entry.tags, entry.proxy_lines = "\n".join(parse_cache_tags(lines)), proxy_only_lines(lines)
+        if has_proxy_lines:
+            entry.tags, entry.proxy_lines = "\n".join(parse_cache_tags(lines)), proxy_only_lines(lines)
         self._mark_cacheable(freshness)
-        if self._fetch is not None:
+        if self._fetch is not None and self._fetch.waiting:
             self._fetch.wake_mismatched(entry.matches_request)
 
     def _was_too_large(self, now: float) -> bool:
@@ -596,18 +603,23 @@ class CacheFill(ResponseFilter):
         """
         Return the response's freshness information, or the reason why it is not cacheable.
 
-        `signature` is the response's `UncacheableMemo.signature`.
+        `signature` is the response's `CacheabilityMemo.signature`.
         """
         cache, lines = self._cache, head.fields.forwarded
         if head.fields.length > cache.body_max:
             return _EVENT_STREAM if is_event_stream(head) else cache.too_large_reason
-        if reason := cache.uncacheable.reason(signature):
+        if reason := cache.cacheability.reason(signature):
             return reason
+        known = cache.cacheability.freshness(signature)
+        if known is not None:
+            return known
         result = (
             _EVENT_STREAM if is_event_stream(head) else self._freshness_from_headers(head.status, lines, now)
         )
         if isinstance(result, NoCacheReason):
-            cache.uncacheable.remember(signature, result, head.status, lines)
+            cache.cacheability.remember(signature, result, head.status, lines)
+        else:
+            cache.cacheability.remember_freshness(signature, result, lines)
         return result
 
     def _freshness_from_headers(self, status: int, lines: bytes, now: float) -> Freshness | NoCacheReason:
@@ -737,8 +749,7 @@ class CacheFill(ResponseFilter):
 
         The read that exceeded the share is not counted: an uncached response holds as much.
         """
-        unsent = sum(map(len, self._read_ahead)) if self._read_ahead else 0
-        self._set_pinned_bytes(min(self._granted, unsent))
+        self._set_pinned_bytes(min(self._granted, self._read_ahead_bytes))
         self._cache.shared.store.bytes -= self._buffered - self._pinned
         self._buffered = self._pinned
         self._pieces.clear()

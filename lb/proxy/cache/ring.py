@@ -177,15 +177,16 @@ class RecordRing:
 
     # Reading.
 
-    def find(self, digest: bytes) -> list[Record]:
-        """Return the intact records that have this digest, in no particular order."""
+    def find(self, digest: bytes, besides: Record | None = None) -> list[Record]:
+        """Return the intact records that have this digest, in no particular order. Leave out `besides`."""
+        skipped = 0 if besides is None else besides.position
         start = self._tags_at + self._first_way(digest) * 4
         tag, end = digest[:4], start + WAYS * 4
         records: list[Record] = []
         at = self._memory.find(tag, start, end)
         while at >= 0:
-            way = (at - self._tags_at) // 4
-            record = self._read_record(self._positions[way]) if at % 4 == 0 else None
+            position: int = self._positions[(at - self._tags_at) // 4]
+            record = self._read_record(position) if at % 4 == 0 and position != skipped else None
             if record is not None and record.digest == digest and self._is_intact(record.position):
                 records.append(record)
             at = self._memory.find(tag, at + 1, end)

@@ -50,6 +50,8 @@ def shared_size_for(memory: int) -> int:
 
 def find_variant(entries: list[CacheEntry], identity: IdentityKey, lines: bytes) -> CacheEntry | None:
     """Return the last of `entries` that matches a request, even if it is stale, or None."""
+    if not entries:
+        return None
     names: tuple[bytes, ...] = ()
     values: tuple[bytes, ...] = ()
     for entry in reversed(entries):
@@ -163,12 +165,7 @@ class CacheStore(EntryPins):
 
     def _read_variants(self, slot: CacheSlot) -> list[CacheEntry]:
         ring = self.ring
-        if ring is None:
-            return []
-        entries = [decode_entry(slot, record) for record in ring.find(key_digest(ring, slot))]
-        if len(entries) > 1:
-            entries.sort(key=_stored_at)
-        return entries
+        return [] if ring is None else _decode_variants(slot, ring.find(key_digest(ring, slot)))
 
     def touch_if_current(self, entry: CacheEntry) -> bool:
         """Mark a copy and its record as used. Return False instead if the record was removed or moved."""
@@ -249,10 +246,24 @@ class CacheStore(EntryPins):
         if ring is None:
             return False
         # The old responses are removed afterwards, so that other workers always find one.
-        entry.record = ring.append(key_digest(ring, entry.slot), entry.encode_metadata(), entry.body)
+        digest = key_digest(ring, entry.slot)
+        entry.record = ring.append(digest, entry.encode_metadata(), entry.body)
+        if others := ring.find(digest, besides=entry.record):
+            self._unlink_replaced(ring, _decode_variants(self.peek_slot(key), others), entry, lines)
+        if entry.record is None:
+            return False
+        self.drop_idle_copies()
+        if self.reserve(entry.size):
+            self._add_copy(entry)
+        return True
+
+    def _unlink_replaced(
+        self, ring: RecordRing, variants: list[CacheEntry], entry: CacheEntry, lines: bytes
+    ) -> None:
+        """Remove those of a key's `variants` that must give way to `entry`; see `insert`."""
         older = [
             each
-            for each in self.variants(key)
+            for each in variants
             if each.stored_at <= entry.stored_at and not _is_same_response(each, entry)
         ]
         matched = find_variant(older, entry.identity, lines)
@@ -262,15 +273,9 @@ class CacheStore(EntryPins):
                 self._unlink(other)
             else:
                 kept.append(other)
-        if entry.record is None:
-            return False
-        if len(kept) >= VARIANTS_MAX:
+        if entry.record is not None and len(kept) >= VARIANTS_MAX:
             unused = [each for each in kept if each.record is not None and not ring.is_used(each.record)]
             self._unlink((unused or kept)[0])
-        self.drop_idle_copies()
-        if self.reserve(entry.size):
-            self._add_copy(entry)
-        return True
 
     def remove(self, entry: CacheEntry) -> None:
         """Remove a response from the cache of all workers."""
@@ -317,10 +322,9 @@ class CacheStore(EntryPins):
         ring = self.ring
         if ring is None:
             return []
-        entries = [decode_entry(slot, record) for record in ring.find(_growing_digest(ring, slot))]
+        entries = _decode_variants(slot, ring.find(_growing_digest(ring, slot)))
         for entry in entries:
             entry.is_growing = True
-        entries.sort(key=_stored_at)
         return entries
 
     def remove_growing(self, entry: CacheEntry) -> None:
@@ -484,6 +488,14 @@ def key_digest(ring: RecordRing, slot: CacheSlot) -> bytes:
 
 def _growing_digest(ring: RecordRing, slot: CacheSlot) -> bytes:
     return ring.digest(b"growing " + key_digest(ring, slot))
+
+
+def _decode_variants(slot: CacheSlot, records: list[Record]) -> list[CacheEntry]:
+    """Return the entries in the records of one key, newest last."""
+    entries = [decode_entry(slot, record) for record in records]
+    if len(entries) > 1:
+        entries.sort(key=_stored_at)
+    return entries
 
 
 def _stored_at(entry: CacheEntry) -> float:

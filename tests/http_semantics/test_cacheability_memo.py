@@ -1,14 +1,23 @@
-"""A remembered reason against storing a response is the one that a full examination would give."""
+"""A remembered verdict on storing a response is the one that a full examination would give."""
 
 from __future__ import annotations
 
+import re
 from itertools import combinations, product
+from pathlib import Path
 
 import pytest
 
-from lb.http.caching.cache_policy import CacheDefaults, freshness_or_no_store_reason, strip_proxy_only_headers
+from lb.http import long_lived
+from lb.http.caching import cache_policy
+from lb.http.caching.cache_policy import (
+    CacheDefaults,
+    Freshness,
+    freshness_or_no_store_reason,
+    strip_proxy_only_headers,
+)
+from lb.http.caching.cacheability_memo import LIFETIMES_MAX, REASONS_MAX, CacheabilityMemo
 from lb.http.caching.no_cache_reason import NoCacheCause, NoCacheReason
-from lb.http.caching.uncacheable_memo import REASONS_MAX, UncacheableMemo
 from lb.http.long_lived import is_event_stream
 from lb.http.message import build_response_head, header_values
 
@@ -51,7 +60,7 @@ def examine(status: int, lines: bytes, *, personal: bool, now: float) -> str:
 
 
 def test_responses_with_one_remembered_signature_have_the_same_reason() -> None:
-    signer = UncacheableMemo([b"Mcp-Session-Id"])
+    signer = CacheabilityMemo([b"Mcp-Session-Id"])
     remembered: dict[bytes, str] = {}
     examined: list[tuple[bytes, str, bytes]] = []
     blocks = [each for count in range(3) for each in combinations(HEADERS, count)]
@@ -71,8 +80,56 @@ def test_responses_with_one_remembered_signature_have_the_same_reason() -> None:
         assert not signature or strip_proxy_only_headers(lines) == lines
 
 
+def test_responses_with_one_remembered_signature_have_the_same_freshness() -> None:
+    signer = CacheabilityMemo([b"Mcp-Session-Id"])
+    remembered: dict[bytes, Freshness] = {}
+    examined: list[tuple[bytes, object, bytes]] = []
+    blocks = [each for count in range(4) for each in combinations(HEADERS, count)]
+    for headers, personal, now in product(blocks, (False, True), (NOW, NOW + 30)):
+        lines = "".join(f"\r\n{each}" for each in headers).encode()
+        signature = signer.signature(200, lines, personal=personal)
+        verdict = examine(200, lines, personal=personal, now=now) or freshness_or_no_store_reason(
+            200, lines, CacheDefaults(30.0), personal=personal, now=now
+        )
+        examined.append((signature, verdict, lines))
+        if isinstance(verdict, Freshness):
+            signer.remember_freshness(signature, verdict, lines)
+        if known := signer.freshness(signature):
+            remembered[signature] = known
+
+    assert len(remembered) > 100
+    assert any(b"Expires" in signature for signature in remembered)
+    for signature, verdict, lines in examined:
+        assert remembered.get(signature, verdict) == verdict, lines
+
+
+def test_the_signature_covers_every_header_that_the_policy_reads() -> None:
+    """Otherwise a response could be stored because one without that header was."""
+    source = "".join(
+        Path(each.__file__).with_name(each.__name__.rpartition(".")[2] + ".py").read_text()
+        for each in (cache_policy, long_lived)
+    )
+    names = set(re.findall(r'header_values\([\w., ]+ b"([\w-]+)"\)', source))
+    request_headers = {"accept", "prefer"}
+    # These select a variant, a range or a validator. Date matters only without `has_fixed_lifetime`.
+    not_deciding = {
+        "access-control-allow-origin",
+        "accept-ranges",
+        "content-range",
+        "date",
+        "etag",
+        "last-modified",
+    }
+    memo = CacheabilityMemo(())
+
+    assert {"set-cookie", "x-accel-buffering"} < names
+    for name in names - request_headers - not_deciding:
+        line = f"\r\n{name}: 1".encode()
+        assert memo.signature(200, line, personal=False) != memo.signature(200, b"", personal=False), name
+
+
 def test_cookies_and_validators_are_not_part_of_a_signature() -> None:
-    memo = UncacheableMemo(())
+    memo = CacheabilityMemo(())
     one, other = (b"\r\nETag: %d\r\nSet-Cookie: secret=%d" % (number, number) for number in (1, 2))
     signature = memo.signature(200, one, personal=False)
 
@@ -82,9 +139,19 @@ def test_cookies_and_validators_are_not_part_of_a_signature() -> None:
 
 @pytest.mark.parametrize(("padding", "count"), [(0, REASONS_MAX + 1), (1_000, 1)])
 def test_memo_is_bounded(padding: int, count: int) -> None:
-    memo = UncacheableMemo(())
+    memo = CacheabilityMemo(())
     signatures = [b"%d" % number + b" " * padding for number in range(count)]
     for signature in signatures:
         memo.remember(signature, NoCacheReason(NoCacheCause.HEADER, "private"), 200, b"")
 
     assert not memo.reason(signatures[0])
+
+
+@pytest.mark.parametrize(("padding", "count"), [(0, LIFETIMES_MAX + 1), (1_000, 1)])
+def test_remembered_lifetimes_are_bounded(padding: int, count: int) -> None:
+    memo = CacheabilityMemo(())
+    signatures = [b"%d" % number + b" " * padding for number in range(count)]
+    for signature in signatures:
+        memo.remember_freshness(signature, Freshness(60.0), b"")
+
+    assert memo.freshness(signatures[0]) is None

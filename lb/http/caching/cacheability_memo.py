@@ -1,8 +1,9 @@
 """
-Remembers why responses were not cacheable, so that similar ones need not be examined again.
+Remembers whether responses were cacheable, so that similar ones need not be examined again.
 
-The private responses of an application differ in their cookies, dates and validators, but repeat the
-few headers that decide cacheability. The memo can only prevent storing a response, never allow it.
+The responses of an application differ in their cookies, dates and validators, but repeat the few headers
+that decide cacheability. Those make up a response's signature. A header that the policy reads, but that
+the signature lacks, could get a private response stored, so a test compares the two sets.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from typing import Final
 from lb.http.caching.cache_policy import (
     LIFETIME_AND_SHARING_HEADERS,
     PRESENCE_HEADERS,
+    Freshness,
+    has_fixed_lifetime,
     is_tag_or_proxy_only_header,
     unconditional_no_store_reason,
 )
@@ -21,6 +24,7 @@ from lb.http.long_lived import EVENT_STREAM_HEADERS
 from lb.http.message import header_values, memoise_by_name
 
 REASONS_MAX: Final = 64  # Per route.
+LIFETIMES_MAX: Final = 64  # Per route.
 SIGNATURE_BYTES_MAX: Final = 512
 
 # What a header adds to a signature.
@@ -40,8 +44,8 @@ class _Header:
         self.role = role
 
 
-class UncacheableMemo:
-    """The recent reasons for which one route's responses were not stored."""
+class CacheabilityMemo:
+    """The recent verdicts on one route's responses: why they were not stored, or for how long."""
 
     def __init__(self, session_headers: Iterable[bytes]) -> None:
         """`session_headers` names further headers that make a response private."""
@@ -49,6 +53,7 @@ class UncacheableMemo:
         self._headers: dict[bytes, _Header] = {}  # by name, as it was spelled
         self._order: list[_Header] = []  # The headers of the last response, which the next usually repeats.
         self._reasons: dict[bytes, NoCacheReason] = {}
+        self._lifetimes: dict[bytes, Freshness] = {}
         self._last: tuple[int, bytes, bytes] = 0, b"", b""  # The last code and lines, and their signature.
 
     def signature(self, status: int, lines: bytes, *, personal: bool) -> bytes:
@@ -91,6 +96,17 @@ class UncacheableMemo:
         if len(self._reasons) >= REASONS_MAX:
             self._reasons.clear()
         self._reasons[signature] = reason
+
+    def freshness(self, signature: bytes) -> Freshness | None:
+        """Return the freshness of responses with this signature, if they are known to be cacheable."""
+        return self._lifetimes.get(signature)
+
+    def remember_freshness(self, signature: bytes, freshness: Freshness, lines: bytes) -> None:
+        """Remember that a response was cacheable, unless its lifetime may depend on Date or the time."""
+        if 0 < len(signature) <= SIGNATURE_BYTES_MAX and has_fixed_lifetime(lines):
+            if len(self._lifetimes) >= LIFETIMES_MAX:
+                self._lifetimes.clear()
+            self._lifetimes[signature] = freshness
 
     def _find_header(self, name: bytes) -> _Header:
         header = self._headers.get(name)
