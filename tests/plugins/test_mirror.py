@@ -8,6 +8,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from time import monotonic
 from typing import Any
 
 import pytest
@@ -44,9 +45,10 @@ class Shadow:
 
 async def until_idle(plugin: Any) -> None:
     """Wait until every copy has its response or has failed."""
-    async with asyncio.timeout(10):
-        while plugin._sender._in_flight:  # noqa: ASYNC110  # The plugin has no event for this.
-            await asyncio.sleep(0.001)
+    deadline = monotonic() + 10
+    while plugin._sender._in_flight:
+        assert monotonic() < deadline, "a copy is still in flight"
+        await asyncio.sleep(0.001)
 
 
 async def mirror_once(plugin: Plugin[Any], *request: str, **how: Any) -> Outcome:
@@ -286,14 +288,17 @@ async def test_response_in_several_parts_keeps_the_connection() -> None:
     assert [headers.get("content-length") for headers in shadow.headers] == [None, None, ["0"]]
 
 
-async def test_overlapping_copies_all_time_out() -> None:
-    bench = FakeContext()
-    async with mirroring(never_respond, bench, timeout="100ms") as plugin:
-        await call_async(plugin)
-        await asyncio.sleep(0.02)  # The second deadline then needs a timer of its own.
+async def test_copy_times_out_under_the_timer_of_an_earlier_one() -> None:
+    shadow, bench = Shadow(), FakeContext()
+
+    async def answer_once(request: web.Request) -> web.StreamResponse:
+        return await (never_respond if shadow.received else shadow.answer)(request)
+
+    async with mirroring(answer_once, bench, timeout="1s") as plugin:
+        await mirror_once(plugin)
         await mirror_once(plugin)
 
-    assert bench.counts == {"failed": 2}
+    assert bench.counts == {"sent": 1, "failed": 1}
 
 
 async def test_stopping_abandons_the_copies_in_flight() -> None:
