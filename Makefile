@@ -127,7 +127,7 @@ fmt: $(VENV)/.installed-dev ## Fix style and formatting automatically
 	$(BIN)/ruff format
 
 docs: $(VENV)/.installed-dev ## Regenerate the reference pages, the role tables and the table of plugin traits from the code
-	for page in access_log alarms cli decisions metrics plugin_api role_tables; do \
+	for page in access_log alarms cli decisions metrics plugin_api restart_keys role_tables; do \
 	  PYTHONPATH=tools $(BIN)/python -m reference.$$page || exit 1; \
 	done
 	$(BIN)/python -m lb.config.display.reference > docs/reference/config.md

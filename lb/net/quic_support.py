@@ -9,7 +9,7 @@ _GET_GNUTLS: Final = "install GnuTLS 3.7.2 or newer (libgnutls30 on Debian and U
 _GET_BINDING: Final = (
     "use the standalone bundle, the container image or the Debian 13 package, or run"
     " `ACCORD_HTTP3=1 pipx install --force .` in Accord's source directory"
-    " (see docs/start/install.md)"
+    " (see docs/reference/installation.md#include-http3)"
 )
 
 

@@ -105,7 +105,7 @@ def checkout(tmp_path: Path) -> Path:
 
 @pytest.mark.parametrize("key", ["$PWD/key", "$(cat key)"], ids=["path", "content"])
 def test_documented_command_verifies_a_signed_release(checkout: Path, key: str) -> None:
-    page = (ROOT / "docs/start/install.md").read_text()
+    page = (ROOT / "docs/reference/installation.md").read_text()
     [verify] = re.findall(r"^ssh-keygen -Y verify [^`]+", page, re.MULTILINE)
     release = checkout / "out/release"
 

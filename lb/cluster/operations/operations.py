@@ -394,7 +394,7 @@ class ClusterOperations(LeaderRpc):
                 "unsupported-with-store",
                 f"`lb cluster {command}` requires the built-in cluster log, but this cluster uses an "
                 "external store",
-                "see docs/guides/clustering.md for what to do instead",
+                "see docs/reference/cluster.md#external-stores for what to do instead",
             )
 
     def backup(self) -> JsonDict:

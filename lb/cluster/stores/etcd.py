@@ -278,7 +278,7 @@ class EtcdJournal:
             return StoreFull(
                 f"etcd is full: {message}",
                 "compact and defragment etcd, raise its quota, then run `etcdctl alarm disarm`; "
-                "see docs/guides/clustering.md for the commands",
+                "see docs/reference/cluster.md#etcd for the commands",
             )
         if "not supported for learner" in message:  # The code of this refusal changed in etcd 3.6.
             return StoreUnavailable(f"{at}: {message}", maybe_applied=False)
@@ -290,7 +290,7 @@ class EtcdJournal:
                 "check cluster.store and cluster.store_password, and that the user may write "
                 f"{self._prefix}*",
             )
-        return StoreError(f"{at}: {message}", "see docs/guides/clustering.md")
+        return StoreError(f"{at}: {message}", "see docs/reference/cluster.md#etcd")
 
     async def _send_request(self, path: str, body: JsonDict) -> tuple[int, JsonDict]:
         timeout = aiohttp.ClientTimeout(total=CALL_TIMEOUT_S)

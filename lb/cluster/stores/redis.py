@@ -157,7 +157,7 @@ class RedisJournal:
             case ResponseError() if "MISCONF" in str(error):
                 return StoreFull(f"Redis cannot write to its disk: {error}", "check the store's log")
             case _:
-                return StoreError(message, "see docs/guides/clustering.md")
+                return StoreError(message, "see docs/reference/cluster.md#redis-and-valkey")
 
     async def _require_durable_settings(self) -> None:
         """Raise StoreError if the server could lose acknowledged writes."""

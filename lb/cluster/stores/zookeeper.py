@@ -347,7 +347,8 @@ class ZooKeeperJournal:
         if isinstance(error, UNAVAILABLE_ERRORS):
             return StoreUnavailable(message, "check that ZooKeeper is running and has a quorum")
         return StoreError(
-            message, "check cluster.store and cluster.store_password, and see docs/guides/clustering.md"
+            message,
+            "check cluster.store and cluster.store_password, and see docs/reference/cluster.md#zookeeper",
         )
 
 

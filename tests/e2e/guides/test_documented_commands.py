@@ -15,7 +15,7 @@ from harness.daemons.cluster import Cluster, Instance
 from harness.daemons.daemon import ROOT, TOKEN, WAIT_TIMEOUT_S
 from harness.tested_build import IMPORT_PATH
 
-PAGES = ("guides/clustering", "guides/clustering", "guides/running")
+PAGES = ("guides/clustering", "guides/running")
 # Other tests run the commands on these pages, which cannot share one setup.
 ELSEWHERE = {
     "README.md": "tests/docs_site/test_recording.py",  # test_demo.py runs those for the demo.
@@ -25,7 +25,6 @@ ELSEWHERE = {
     "docs/start/cluster.md": "tests/e2e/guides/test_first_hour.py",
     "docs/guides/production.md": "tests/e2e/guides/test_first_hour.py",
     "docs/start/release.md": "tests/e2e/guides/test_first_hour.py",
-    "docs/guides/clustering.md": "tests/e2e/cluster/test_cluster_stores.py",
     "docs/guides/tls.md": "tests/e2e/tls/test_acme.py",
     "docs/guides/troubleshooting.md": "tests/e2e/monitoring/test_slow_requests.py",
 }

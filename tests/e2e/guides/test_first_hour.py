@@ -1,5 +1,5 @@
 """
-Follow the tutorials in docs/start in order, as a reader would.
+Follow the tutorials in docs/start in order, and the production guide, as a reader would.
 
 Each of the three machines is a directory with its own host name and network namespace.
 """
@@ -35,7 +35,6 @@ TABLE = re.compile(r"^(\[.*\])\n((?:.+\n)*)", re.MULTILINE)
 TEST_SETTINGS = {"[instance]": "workers = 1\n"}
 SUBSTITUTIONS = {
     "--step-time 10s": "--step-time 2s",
-    "/srv/shop": "shop",
     "10.0.0.11:": "10.0.0.1:",
     "10.0.0.12:": "10.0.0.2:",
     "https://chat.example.com": "http://10.0.0.1:8000",
@@ -46,6 +45,7 @@ SUBSTITUTIONS = {
 # test_debian.py covers the real unit, with its user and its sandbox.
 SYSTEMCTL = """
 case "$*" in
+  "enable keepalived") ;;
   "restart keepalived")
     keepalived -nlGP -f "$PWD/keepalived.conf" -p "$PWD/main" -r "$PWD/vrrp" > vrrp.log 2>&1 & ;;
   "enable --now lb" | "start lb") lb run >> access.log 2>> lb.log & echo $! > service ;;
@@ -156,9 +156,12 @@ def machines(tmp_path: Path) -> Iterator[dict[str, Machine]]:
         yield made
 
 
-def follow(page: str, machines: dict[str, Machine]) -> None:
-    """Take the steps of a page, each on the machines that it names."""
-    text = (ROOT / f"docs/start/{page}.md").read_text().partition(NEEDS_THE_INTERNET)[0]
+def follow(page: str, machines: dict[str, Machine], extra_steps: dict[str, str] | None = None) -> None:
+    """Take the steps of a page, each on the machines that it names, and an extra step before its key."""
+    text = (ROOT / f"docs/{page}.md").read_text().partition(NEEDS_THE_INTERNET)[0]
+    for place, step in (extra_steps or {}).items():
+        assert text.count(place) == 1
+        text = text.replace(place, f"```console\n{step}\n```\n{place}")
     for documented, used in SUBSTITUTIONS.items():
         text = text.replace(documented, used)
     for language, names, block in BLOCK.findall(text):
@@ -170,22 +173,32 @@ def follow(page: str, machines: dict[str, Machine]) -> None:
 
 
 def test_every_step_has_the_documented_result(machines: dict[str, Machine]) -> None:
-    follow("first-site", machines)
-    follow("release", machines)
+    for page in ("first-site", "concepts", "release", "cluster"):
+        follow(f"start/{page}", machines)
 
     assert (machines["a"].directory / "v3").exists(), "the steps did not run"
 
 
-def test_the_cluster_tutorial_leads_to_a_working_production_site(machines: dict[str, Machine]) -> None:
-    follow("cluster", machines)
+def test_the_production_guide_leads_to_a_working_site(machines: dict[str, Machine]) -> None:
     for name in "ab":
         (machines[name].directory / "app.py").write_text(APPLICATION)
         machines[name].check("python3 app.py > app.log 2>&1 &", "")
-    follow("production", machines)
+    # The guide changes no backend, so add a change that must survive the growth, and one that `a` misses.
+    extra_steps = {
+        "## 2.": "# On a\n$ lb backend drain shop 10.0.0.12:8000",
+        "## 4.": "# On b\n$ lb backend list shop\n... 10.0.0.12:8000 ... drained ...\n"
+        "$ lb backend enable shop 10.0.0.12:8000 --wait 30s",
+        "The client's log": "# On b\n$ lb backend set shop 10.0.0.11:8000 --weight 2",
+    }
+    follow("guides/production", machines, extra_steps)
 
     curl = "curl -sk -m 5 -o body -w %{http_code} https://www.localhost/"
     for machine in machines.values():
         machine.check(curl, "204")
         machine.check("lb upstream export shop | grep -c address", "2")
+        machine.check("lb upstream export shop | grep -c 'weight = 2'", "1")
+        machine.check("lb backend list shop | grep -c ' active '", "2")
+    remote = f"LB_CA=lb.pem LB_TOKEN_FILE=ops.token lb status --admin https://{NETWORK}.2:9900"
+    machines["a"].check(remote, "")
     machines["a"].check(f"{curl} --http1.1 -d x -H 'Content-Length: 30000000'", "413")
     machines["a"].check("grep -q 'POST /hooks/KEY' app.log && grep -q 'GET /healthz' app.log", "")
