@@ -131,20 +131,25 @@ def load_partially(
 
 def find_secret_values(path: str, environ: Mapping[str, str]) -> list[str]:
     """Return the values of the variables that the config at `path` uses, and whose names suggest a secret."""
-    references = {name: f"${{{name}}}" for name in environ if is_secret_variable(name)}
-    if not references:
+    if not any(map(is_secret_variable, environ)):
         return []
-    files = ConfigFiles({**environ, **references})
+    files = ConfigFiles(environ)  # With the real values, because they can decide which files are included.
     files.read(path)
-    values = {reference: environ[name] for name, reference in references.items()}
-    used = (
-        values[reference]
-        for key_path, text in non_empty_strings(files.tree)
-        for reference in VARIABLE_REFERENCE.findall(text)
+    return find_secret_values_in(files.tree | {"include": [*files.names, *files.patterns]}, environ)
+
+
+def find_secret_values_in(tree: JsonDict, environ: Mapping[str, str]) -> list[str]:
+    """Do the same for expanded settings, such as a dump, in which a value may have been normalised."""
+    secrets = {value.strip() for name, value in environ.items() if is_secret_variable(name)} - {""}
+    settings = [(key_path, text.lower()) for key_path, text in non_empty_strings(tree)]
+
+    def is_used(secret: str) -> bool:
+        written, as_path = secret.lower(), os.path.normpath(secret.lower())
+        uses = (key_path for key_path, text in settings if written in text or as_path in text)
         # The name of a file is no secret, but a secret in Base64 can start with a slash too.
-        if reference in values and not (values[reference].startswith("/") and _names_file(key_path))
-    )
-    return list(dict.fromkeys(used))
+        return any(not (secret.startswith("/") and _names_file(key_path)) for key_path in uses)
+
+    return list(filter(is_used, secrets))
 
 
 def _placeholders(path: str, environ: Mapping[str, str]) -> dict[str, str]:

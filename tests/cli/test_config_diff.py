@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -245,6 +246,42 @@ def test_a_shortened_secret_is_masked_although_another_has_its_prefix(
 
     assert ('"${B_KEY}" is not a rate' if old == "10/s" else "***...") in output
     assert "the-rest" not in output
+
+
+@pytest.mark.parametrize(
+    ("included", "expected"),
+    [
+        ("[log]\nlevel = 3\n", "***.toml:2:"),
+        ('[site.extra]\nhost = "${B_KEY}.test"\ntls = false\nrespond.status = 204\n', "***.test"),
+    ],
+)
+def test_the_secrets_of_an_include_and_of_its_file_are_masked(
+    admin_api: AdminHarness, included: str, expected: str
+) -> None:
+    variables = {"LB_TOKEN": TOKEN, "A_KEY": "first-and-the-rest", "B_KEY": "second-and-the-rest"}
+    path = admin_api.instance.path.with_name("edited.toml")
+    path.write_text(re.sub("include = .*", 'include = "${A_KEY}.toml"', admin_api.instance.path.read_text()))
+    path.with_name(f"{variables['A_KEY']}.toml").write_text(included)
+
+    output = run("config", "diff", "-c", str(path), admin_api=admin_api, **variables).output
+
+    assert "the-rest" not in output
+    assert expected in output
+
+
+def test_a_secret_that_the_edit_removes_is_masked(admin_api: AdminHarness) -> None:
+    secret, running = "old-value-and-the-rest", admin_api.instance.path.with_name("running.toml")
+    running.write_text(admin_api.instance.path.read_text().replace("/health", "/health?v=${API_KEY}"))
+    variables = {"CI_TOKEN": TOKEN, "WEBHOOK": "https://chat.test/hook", "API_KEY": secret}
+    admin_api.instance.config = load(str(running), variables).config
+
+    output = output_with_secret(admin_api, "", "", secret)
+
+    assert '"/health?v=***" -> "/health"' in output
+
+
+def test_a_variable_that_neither_config_uses_hides_nothing(admin_api: AdminHarness) -> None:
+    assert "production.test" in output_with_secret(admin_api, "shop.test", "production.test", "production-42")
 
 
 def test_an_edited_backend_appears_once_and_before_the_runtime_changes(admin_api: AdminHarness) -> None:

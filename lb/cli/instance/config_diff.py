@@ -26,11 +26,11 @@ from lb.config.display.diff import (
 from lb.config.display.diff import diff as compare
 from lb.config.display.drift import find_backend_drift
 from lb.config.display.toml_writer import format_value
-from lb.config.partial_load import PartialConfig, find_secret_values, load_partially
+from lb.config.partial_load import PartialConfig, find_secret_values, find_secret_values_in, load_partially
 from lb.config.plugins.discovery import find_custom_code
 from lb.config.plugins.known_code import code_digests
 from lb.config.sections.schema import Config
-from lb.config.source.diagnostics import ConfigErrors
+from lb.config.source.diagnostics import ConfigErrors, Problem
 from lb.config.values.secrets import ALLOW_REDACTED, redact_text
 from lb.edits.hidden_values import find_ambiguous_routes, restore_hidden_values
 from lb.edits.preview import Baseline, Preview, inheriting_routes, preview_reload
@@ -66,15 +66,15 @@ def diff() -> None:
     token = os.environ.get("LB_TOKEN", "")
     secrets = _printed_forms([token])
     try:
-        if given := get_option("config"):  # CI systems keep the output, and many people can read it.
-            secrets = _printed_forms([token, *find_secret_values(given, os.environ)])
-        data, status = _predict_reload()
+        given = get_option("config")
+        if given:  # CI systems keep the output, and many people can read it.
+            secrets += _printed_forms(find_secret_values(given, os.environ))
+        active, upstreams = _read_instance()
+        if given:  # The output also has the values that the edit replaces.
+            secrets += _printed_forms(find_secret_values_in(active["config"], os.environ))
+        data, status = _predict_reload(active, upstreams)
     except ConfigErrors as error:
-        problems = [
-            replace(each, message=_mask(each.message, secrets), hint=_mask(each.hint, secrets))
-            for each in error.problems
-        ]
-        raise ConfigErrors(problems, error.count) from None
+        raise ConfigErrors([_mask_problem(each, secrets) for each in error.problems], error.count) from None
     except Exception as error:
         if isinstance(error, OperatorError) and error.exit_status != ExitCode.FAILURE:
             raise
@@ -98,6 +98,12 @@ def _mask(value: Any, secrets: Sequence[str]) -> Any:
     return redact_text(value, secrets) if isinstance(value, str) else value
 
 
+def _mask_problem(problem: Problem, secrets: Sequence[str]) -> Problem:
+    """Mask an error. The name of an included file can come from a variable too."""
+    file, message, hint = _mask([problem.file, problem.message, problem.hint], secrets)
+    return replace(problem, file=file, message=message, hint=hint)
+
+
 def _printed_forms(secrets: Iterable[str]) -> list[str]:
     """Return each way in which the secrets can appear in the output."""
     return [
@@ -108,14 +114,20 @@ def _printed_forms(secrets: Iterable[str]) -> list[str]:
     ]
 
 
-def _predict_reload() -> tuple[api.ConfigPreview, ExitCode]:
-    """Return the command's result and its exit status."""
+def _read_instance() -> tuple[api.ActiveConfig, Sequence[api.Upstream]]:
+    """Return the instance's config and upstreams."""
     instance = resolve_admin_client()
     # The instance first finishes a reload that is in progress.
     active = instance.request(
         api.ActiveConfig, "GET", "/v1/config", query={"baseline": True}, timeout_s=RELOAD_TIMEOUT_S
     ).data
-    upstreams = instance.get(api.Upstreams, "/v1/upstreams")["upstreams"]
+    return active, instance.get(api.Upstreams, "/v1/upstreams")["upstreams"]
+
+
+def _predict_reload(
+    active: api.ActiveConfig, upstreams: Sequence[api.Upstream]
+) -> tuple[api.ConfigPreview, ExitCode]:
+    """Return the command's result and its exit status."""
     given, environ = get_option("config"), _instance_environment(active)
     path = given or active["files"][0]
     code = active["baseline"].get("code", {}) if "baseline" in active else {}
