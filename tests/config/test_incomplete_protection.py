@@ -117,6 +117,8 @@ def test_other_routes_within_another_application_load(workdir: ConfigDir) -> Non
 OUTER = 'files = "www"'
 INNER = ('files = "www/team/next"', LOGIN)
 EXPOSED = '"/team/next/" serves them without its jwt'
+TEAM = 'files = "www/team"'
+DENY_AVOIDED = '"/team/next/" serves them without its deny'
 
 
 @pytest.mark.parametrize(
@@ -156,6 +158,14 @@ EXPOSED = '"/team/next/" serves them without its jwt'
         ([OUTER, BLOCKLIST.replace(" }", ', allow = "0.0.0.0/0" }')], INNER, EXPOSED),
         ([APP, 'route.a = { path = "=/favicon.ico", files = "www" }'], INNER, ""),
         ([OUTER], [OUTER, LOGIN], ""),
+        *(([OUTER], [TEAM, f'deny = "{each}"'], DENY_AVOIDED) for each in ("/next/", "/next", "~^/next/")),
+        ([OUTER], [APP, f'route.a = {{ path = "/x/", {TEAM} }}', 'deny = "/x/next/"'], DENY_AVOIDED),
+        ([OUTER, 'deny = "/next/"'], [TEAM, 'deny = "/next/"'], DENY_AVOIDED),
+        ([OUTER, 'deny = "/team/next"'], [TEAM, 'deny = "/next/"'], ""),
+        ([OUTER, OFFICE], [TEAM, 'deny = "/next/"'], ""),
+        ([OUTER], [TEAM, 'deny = "/.git/"'], ""),
+        ([OUTER], [TEAM, f'route.a = {{ path = "/api/", {APP} }}', 'deny = "/api/internal/"'], ""),
+        ([OUTER], [OUTER, 'deny = "/next/"'], ""),
         ([OUTER], ['files = "www2"', LOGIN], ""),
         ([OUTER], ['files = "www/.next"', LOGIN], ""),
         ([OUTER], ['files = "www/team"', BLOCKLIST], ""),
@@ -181,6 +191,16 @@ def test_the_remedies_close_the_inner_directory(workdir: ConfigDir) -> None:
     keys = re.search(r"with (.*?) and (.*?),", error.hint)
     fixed = GuardedSite(workdir, f'{text}closed = {{ host = "shop.test", {keys[1]}, {keys[2]} }}')
     assert fixed.request("/team/next/a").route.name == "closed"
+
+
+def test_the_remedy_closes_a_file_that_the_inner_site_denies(workdir: ConfigDir) -> None:
+    inner = site("next", TEAM, 'deny = "/settings.ini"')
+    [error] = workdir.errors(LISTENER + site("shop", OUTER) + inner)
+    deny = re.search(r'deny = "\S+"', error.hint)[0]
+
+    fixed = GuardedSite(workdir, LISTENER + site("shop", OUTER, deny) + inner)
+
+    assert fixed.request("/team/settings.ini").route.name == "shop._deny"
 
 
 def test_flat_routes_for_different_hosts_count_as_sites(workdir: ConfigDir) -> None:

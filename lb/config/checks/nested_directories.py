@@ -41,6 +41,7 @@ def find_published_directories(nesting: RouteNesting) -> Iterator[IneffectiveSet
         if (check := _restriction(nesting, each))
         for directory in _whole_directories(each)
     ]
+    protected += _denied_directories(nesting)
     if not protected:
         return
     resolve = cache(os.path.realpath)
@@ -57,7 +58,7 @@ def find_published_directories(nesting: RouteNesting) -> Iterator[IneffectiveSet
             inside = quote(top) + directory.removeprefix(owner.mount_prefix)
             url = _url_of(outer, inside)
             is_reachable = outer.route.external_symlinks or not is_linked
-            if url and is_reachable and _is_visible(outer.route, top) and rules.leave_to(outer, url):
+            if url and is_reachable and _is_visible(outer.route, inside) and rules.leave_to(outer, url):
                 yield _error(outer, owner, check, url, inside)
 
 
@@ -85,6 +86,16 @@ def _whole_directories(each: RoutePath) -> list[str]:
     choices = expand_first_group(path.replace("(?i)", ""))
     starts = dict.fromkeys(common_start(one).rstrip("/") for one in choices)
     return [start for start in starts if _covers(path, start + "/")]
+
+
+def _denied_directories(nesting: RouteNesting) -> Iterator[tuple[RoutePath, str, str]]:
+    """Yield each directory that a site's `deny` closes, with the mount that would otherwise serve it."""
+    for rule in nesting.paths():
+        for directory in _whole_directories(rule) if rule.route.refusal == DENIED else ():
+            around = nesting.prefixes_around(rule.route, directory + "/")
+            mount = next((each for each in around if each.route.refusal != DENIED), None)
+            if mount and mount.route.files and not mount.route.internal:
+                yield mount, directory, "deny"
 
 
 def _restriction(nesting: RouteNesting, each: RoutePath) -> str:
