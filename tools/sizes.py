@@ -23,11 +23,12 @@ FUNCTION_LINES = 60
 PACKAGE_MODULES = 35
 MAKEFILE_TARGETS = 14
 README_LINES = 140
-CONTRIBUTING_WORDS = 900
+CONTRIBUTING_WORDS = 1_100
 PAGE_WORDS = 5_000
 # Readers search a reference page, and do not read all of it.
-PAGE_WORDS_BY_DIRECTORY = {"guides": 2_000, "reference": 12_000}
-ALL_GUIDES_WORDS = 40_500
+PAGE_WORDS_BY_DIRECTORY = {"start": 1_000, "guides": 2_000, "reference": 12_000}
+MANUAL_DIRECTORIES = ("start", "guides")
+MANUAL_WORDS = 25_000
 LISTED_TARGET = re.compile(r"^[a-z0-9-]+:.*## ", re.MULTILINE)
 
 
@@ -96,8 +97,8 @@ def report(root: Path) -> Iterator[str]:
     texts = [path.read_text() for name in PRODUCT_DIRECTORIES for path in (root / name).rglob("*.py")]
     lines = sum(len(code_lines(text, ast.parse(text))) for text in texts)
     yield f"lb/ and plugins/ have {lines:,} lines of code."
-    words = sum(map(_words, root.glob("docs/guides/*.md")))
-    yield f"The guides have {words:,} words, and should stay within {ALL_GUIDES_WORDS:,}."
+    words = sum(_words(page) for name in MANUAL_DIRECTORIES for page in (root / "docs" / name).glob("*.md"))
+    yield f"The tutorials and guides have {words:,} words, and the aim is about {MANUAL_WORDS:,}."
 
 
 def main() -> None:

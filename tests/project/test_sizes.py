@@ -14,9 +14,10 @@ pytestmark = pytest.mark.pure_only("checks a tool of the checkout")
 def test_the_report_names_large_items_and_succeeds(tmp_path: Path) -> None:
     files = {
         "README.md": "Short.\n",
-        "CONTRIBUTING.md": "word " * 901,
+        "CONTRIBUTING.md": "word " * 1101,
         "Makefile": "".join(f"target{number}: ## Help\n" for number in range(15)),
         "docs/guides/tls.md": "word " * 2001,
+        "docs/start/install.md": "word " * 1000,
         "docs/reference/config.md": "word " * 2001,
         "lb/long.py": "def work():\n" + "    pass\n" * 700,
         "lb/explained.py": 'def work():\n    """\n' + "    Why.\n" * 700 + '    """\n' + "# Why.\n" * 700,
@@ -33,9 +34,9 @@ def test_the_report_names_large_items_and_succeeds(tmp_path: Path) -> None:
         "lb/long.py: 701 lines (usually up to 700)",
         "lb/long.py:1 work: 701 lines (usually up to 60)",
         "lb/wide/: 36 modules (usually up to 35)",
-        "CONTRIBUTING.md: 901 words (usually up to 900)",
+        "CONTRIBUTING.md: 1,101 words (usually up to 1,100)",
         "docs/guides/tls.md: 2,001 words (usually up to 2,000)",
         "Makefile: 15 targets (usually up to 14)",
         "lb/ and plugins/ have 702 lines of code.",
-        "The guides have 2,001 words, and should stay within 40,500.",
+        "The tutorials and guides have 3,001 words, and the aim is about 25,000.",
     ]
