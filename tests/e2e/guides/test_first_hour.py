@@ -177,6 +177,8 @@ def test_every_step_has_the_documented_result(machines: dict[str, Machine]) -> N
         follow(f"start/{page}", machines)
 
     assert (machines["a"].directory / "v3").exists(), "the steps did not run"
+    # The demo stops its backends last. Killing it earlier would leave its children behind.
+    machines["a"].check("! curl -s -o /dev/null http://127.0.0.1:9001/", "")
 
 
 def test_the_production_guide_leads_to_a_working_site(machines: dict[str, Machine]) -> None:
