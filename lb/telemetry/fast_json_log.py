@@ -28,8 +28,8 @@ SAFE_BYTES: Final = bytes({*range(0x20, 0x7F)} - {*b'"\\'})
 _SAFE: Final = charset(SAFE_BYTES)
 _QUERY: Final = 0x3F
 
-# Route, upstream, backend; the attempt's backend, endpoint and outcome; reused, outcome, cache, site.
-_FragmentKey = tuple[str, str, str, str, str, str, bool, str, str, str]
+# Route, upstream, backend; the attempt's backend, endpoint and outcome; reused, outcome, plugin, cache, site.
+_FragmentKey = tuple[str, str, str, str, str, str, bool, str, str, str, str]
 
 
 class CachedRouteJson:
@@ -42,6 +42,7 @@ class CachedRouteJson:
         "end",
         "endpoint",
         "last_attempt_at",
+        "plugin",
         "prefix",
         "reused",
         "route",
@@ -53,12 +54,13 @@ class CachedRouteJson:
     )  # fmt: skip
 
     def __init__(self, names: _FragmentKey) -> None:
-        route, upstream, backend, tried, endpoint, tried_end, reused, end, cache, site = names
+        route, upstream, backend, tried, endpoint, tried_end, reused, end, plugin, cache, site = names
         self.route, self.upstream, self.tried, self.endpoint = route, upstream, tried, endpoint
         self.tried_end, self.reused, self.end, self.cache = tried_end, reused, end, cache
-        self.site = site
+        self.plugin, self.site = plugin, site
         before = orjson.dumps({"route": route, "upstream": upstream, "backend": backend})[1:-1]
-        ending = {"reused": reused, "outcome": end} | ({"cache": cache} if cache else {})
+        ending = {"reused": reused, "outcome": end} | ({"plugin": plugin} if plugin else {})
+        ending |= {"cache": cache} if cache else {}
         ending |= {"site": site} if site else {}
         after = orjson.dumps(ending)[1:] + b"\n"
         self.last_attempt_at = len(before) + len(b',"tries":[')  # an offset into `prefix`
@@ -87,7 +89,7 @@ def _prefix_with_earlier_attempts(fragment: CachedRouteJson, record: Record) -> 
 
 
 class FastJsonFormatter:
-    """Formats records without a plugin's response, a backend error, or client data that needs escaping."""
+    """Formats records without a backend error or client data that needs escaping."""
 
     __slots__ = (
         "_clients",
@@ -123,7 +125,7 @@ class FastJsonFormatter:
         return [self._format_line(record) for record in records]
 
     def _format_line(self, record: Record) -> bytes:
-        if record.plugin or record.backend_error or (record.user and not consists_of(record.user, _SAFE)):
+        if record.backend_error or (record.user and not consists_of(record.user, _SAFE)):
             return b""
         if record.tries:
             tried, tried_seconds, tried_end, endpoint = record.tries[-1]
@@ -148,11 +150,12 @@ class FastJsonFormatter:
             or fragment.tried_end != tried_end
             or fragment.reused != record.reused
             or fragment.end != record.end
+            or fragment.plugin != record.plugin
             or fragment.cache != record.cache
         ):
             fragment = self._cached_route_json((
                 record.route_name, record.upstream_name, record.backend_key, tried, endpoint,
-                tried_end, record.reused, record.end, record.cache, record.site_name,
+                tried_end, record.reused, record.end, record.plugin, record.cache, record.site_name,
             ))  # fmt: skip
         seconds = record.seconds
         duration = format_ms(seconds)

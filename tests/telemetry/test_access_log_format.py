@@ -42,6 +42,11 @@ def test_plugin_field_appears_only_if_a_plugin_responded() -> None:
     assert line_of("{status} {plugin}") == "200 -"
 
 
+def test_response_of_a_plugin_takes_the_fast_path() -> None:
+    (line,) = FastJsonFormatter("a", 1).lines([record(plugin="cors", cache="miss", site_name="shop")])
+    assert line.endswith(b'"outcome":"ok","plugin":"cors","cache":"miss","site":"shop"}\n')
+
+
 def test_cache_field_appears_only_if_a_cache_is_used() -> None:
     assert "cache" not in json.loads(line_of())
     assert json.loads(line_of(cache="hit", tries=[]))["cache"] == "hit"
@@ -93,6 +98,8 @@ def test_json_has_every_field_in_order() -> None:
         {"tries": [], "backend_key": "", "cache": "hit"},
         {"tries": [('a"', 0.1, "backend_reset", "10.0.0.8:80"), ("\u00e9", 2.5, "backend_refused", "")] * 2},
         {"cache": "miss"},
+        {"plugin": "redirect", "tries": [], "backend_key": "", "status": 301},
+        {"plugin": "jwt", "user": b"alice", "cache": "miss", "site_name": "shop"},
         {"user": b"alice", "cache": "miss", "site_name": "shop"},
         {"user": b'"Zo\xc3\xab"\n'},
         {"backend_error": 'the header "Zo\xeb\n" is not valid'},
@@ -126,6 +133,7 @@ def test_fast_and_slow_paths_agree(changes: dict[str, Any]) -> None:
         {"reused": False},
         {"end": "client_closed"},
         {"cache": "hit"},
+        {"plugin": "cors"},
         {"listener_name": "other"},
         {"client_address": "192.0.2.8"},
     ],
