@@ -81,11 +81,11 @@ http {{
 """
 
 
-def nginx_head(workdir: Path, name: str) -> str:
-    """Return the config outside the `http` block, for one worker in the foreground."""
+def nginx_head(workdir: Path, name: str, workers: int = 1) -> str:
+    """Return the config outside the `http` block, for a server in the foreground."""
     user = "user root;\n" if os.geteuid() == 0 else ""
     return f"""{user}daemon off;
-worker_processes 1;
+worker_processes {workers};
 pid {workdir}/{name}.pid;
 error_log {workdir}/{name}.error.log warn;
 events {{ worker_connections 4096; }}"""
@@ -110,7 +110,7 @@ def certificate(workdir: Path) -> Path:
     return pem
 
 
-def nginx(workdir: Path, backends: list[int], pem: Path | None = None) -> Proxy:
+def nginx(workdir: Path, backends: list[int], pem: Path | None = None, workers: int = 1) -> Proxy:
     """Configure nginx as a proxy with keep-alive, X-Forwarded headers and an access log."""
     port, http2_port, tls_port, fields_port = (free_port() for _ in range(4))
     log = workdir / "nginx.access.log"
@@ -130,7 +130,7 @@ def nginx(workdir: Path, backends: list[int], pem: Path | None = None) -> Proxy:
     servers = " ".join(f"server 127.0.0.1:{backend};" for backend in backends)
     config = workdir / "nginx.conf"
     config.write_text(f"""
-{nginx_head(workdir, "nginx")}
+{nginx_head(workdir, "nginx", workers)}
 http {{
   {nginx_temp_paths(workdir, "nginx")}
   access_log {log} combined;

@@ -37,6 +37,7 @@ from common.proxy_configs import (
     backend_config,
     checkout_lb,
     free_port,
+    nginx,
     program,
     run_script,
 )
@@ -227,6 +228,13 @@ def idle(build: Build) -> Iterator[Sampler]:
         yield sample
 
 
+def idle_nginx_mib(directory: Path, backend: int) -> float:
+    """Return the memory of nginx with two workers, once it has proxied a request."""
+    with running(nginx(directory, [backend], workers=2), None, directory) as proxy:
+        assert proxy.process is not None
+        return memory_mib(proxy.process.pid)
+
+
 @dataclass(frozen=True)
 class Row:
     """One measurement. `target` is the highest acceptable ratio to the compiled build of 1.0.0rc6."""
@@ -278,6 +286,8 @@ def main() -> None:
             print(f"| | {' | '.join(columns)} |\n|---{'|---:' * len(columns)}|")
             for row in options.rows:
                 print(measure(ROWS[row], builds, options.rounds), flush=True)
+            if "idle" in options.rows:
+                print(f"\nWith two workers, an idle nginx uses {idle_nginx_mib(directory, port):.1f} MiB.")
 
 
 if __name__ == "__main__":

@@ -139,6 +139,24 @@ def format_row(name: str, samples: Samples, builds: list[str]) -> str:
     return f"| {' | '.join([*cells, *compare_builds(samples, builds), target])} |"
 
 
+def format_peer_row(name: str, title: str, target: float | None, samples: Samples, builds: list[str]) -> str:
+    """Return a Markdown row with ratios to the better peer, which the last cell names."""
+    medians = {proxy: statistics.median(values) for proxy, values in samples.items()}
+    verdict = peer = min((each for each in PEERS if each in samples), key=lambda proxy: medians[proxy])
+    cells = [name, title]
+    cells += [f"{medians[each]:.1f}" if each in medians else "-" for each in (*PEERS, *builds)]
+    cells += [format_ratio(samples[build], samples[peer]) for build in builds]
+    if target is not None:
+        verdict = format_target(target, peer, samples["accord"], samples[peer])
+    return f"| {' | '.join([*cells, *compare_builds(samples, builds), verdict])} |"
+
+
+def format_target(target: float, reference: str, ours: list[float], theirs: list[float]) -> str:
+    """Return the limit for the ratio of our values to those of `reference`, and whether it was missed."""
+    ratio = statistics.median(map(operator.truediv, ours, theirs))
+    return f"≤ {target:g} x {reference}{', missed' if ratio > target else ''}"
+
+
 def table_header(lb: Path | None, builds: list[str], notes: str, ratio: str) -> str:
     """
     Return a description of the setup that ends with `notes`, and the first two lines of the table.

@@ -14,7 +14,6 @@ import itertools
 import random
 import re
 import socket
-import statistics
 import sys
 import time
 from collections.abc import Callable
@@ -24,13 +23,13 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from common.proxy_configs import BenchError, program, run_script
+from common.proxy_configs import BenchError, run_script
 from common.raw_client import answer_in
 
 from proxying.compare import HEADERS, family
-from proxying.edge import compare_builds, format_ratio, print_rows
+from proxying.edge import format_peer_row, print_rows
 from proxying.edge_traffic import configs
-from proxying.edge_traffic.testbed import LOAD_CORE, PEERS, PROXY_CORE, Samples, Server, Testbed
+from proxying.edge_traffic.testbed import PROXY_CORE, Samples, Server, Testbed, start_nginx_backend
 
 CLIENTS = 64
 TIMEOUT_S = 60.0
@@ -117,14 +116,9 @@ def loopback_address(number: int) -> str:
 
 def start_backend(root: Path, stack: contextlib.ExitStack) -> int:
     """Start the server behind all backend addresses, which is also the collector, and return its port."""
-    port, config = configs.low_port(), root / "pool.conf"
+    port = configs.low_port()
     (root / "1k").write_bytes(bytes(1024))
-    config.write_text(configs.nginx_file(root, "pool", 1, BACKEND.format(port=port, root=root)))
-    command = [program("nginx"), "-p", str(root), "-c", str(config)]
-    backend = Server("the backend", command, config, configs.Ports())
-    for _ in stack.enter_context(backend.running(LOAD_CORE)).attempts(0.1):
-        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port)):
-            break
+    start_nginx_backend(root, "pool", BACKEND.format(port=port, root=root), port, stack)
     return port
 
 
@@ -206,11 +200,16 @@ def idle_cost(proxy: Server) -> float:
     return (proxy.cpu_seconds() - before) * 1e3 / IDLE_S
 
 
-def memory_mib(proxy: Server) -> float:
-    """Return the proportional set size after some traffic, without files, which other programs may share."""
-    paced_cost(proxy)
+def own_memory_mib(proxy: Server) -> float:
+    """Return the proportional set size without files, which other programs may share."""
     texts = [Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in family(proxy.pid)]
     return sum(int(kib) for text in texts for kib in re.findall(r"Pss_(?:Anon|Shmem):\s+(\d+)", text)) / 1024
+
+
+def memory_mib(proxy: Server) -> float:
+    """Return `own_memory_mib` after some traffic."""
+    paced_cost(proxy)
+    return own_memory_mib(proxy)
 
 
 @dataclass(frozen=True)
@@ -260,12 +259,7 @@ def measure(testbed: Testbed, row: Row, port: int, rounds: int) -> Samples:
 
 def format_row(name: str, samples: Samples, builds: list[str]) -> str:
     """Return a Markdown row, whose last cell names the better peer."""
-    medians = {proxy: statistics.median(values) for proxy, values in samples.items()}
-    peer = min((each for each in PEERS if each in samples), key=lambda proxy: medians[proxy])
-    cells = [name, ROWS[name].title]
-    cells += [f"{medians[each]:.1f}" if each in medians else "-" for each in (*PEERS, *builds)]
-    cells += [format_ratio(samples[build], samples[peer]) for build in builds]
-    return f"| {' | '.join([*cells, *compare_builds(samples, builds), peer])} |"
+    return format_peer_row(name, ROWS[name].title, None, samples, builds)
 
 
 def main() -> int:

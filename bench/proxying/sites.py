@@ -54,6 +54,7 @@ class Row:
 ROWS = {
     "files-thumbs": Row("One of 10,000 files of 16 KiB", 1.5, "/files/thumbs", 600, "", 10_000, 16 * KIB),
     "files-first": Row("A new file of 16 KiB", None, "/files/first", 600, file_bytes=16 * KIB, is_cold=True),
+    "files-24m": Row("One of 1,000 files of 24 KiB", None, "/files/24m", 600, "", 1000, 24 * KIB),
     "files-images": Row("One of 1,000 files of 150 KiB", 2.5, "/files/images", 400, "", 1000, 150 * KIB),
     "files-photos": Row("A new file of 2 MiB", 2.4, "/files/photos", 60, file_bytes=2048 * KIB, is_cold=True),
     "bundle-static-zstd": Row("Static script of 900 KiB, zstd", 0.15, "/static/app.js", 12, ZSTD),

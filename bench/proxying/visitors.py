@@ -11,24 +11,23 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import operator
+import itertools
 import random
-import socket
-import statistics
 import sys
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from common.proxy_configs import BenchError, program, run_script
+from common.proxy_configs import BenchError, run_script
 
-from proxying.edge import compare_builds, format_ratio, print_rows
+from proxying.edge import format_peer_row, print_rows
 from proxying.edge_traffic import configs
 from proxying.edge_traffic.browser import HOST, Header, Script, http2_script, visit
 from proxying.edge_traffic.client import close, connect, run_scripts
-from proxying.edge_traffic.testbed import LOAD_CORE, PEERS, PROXY_CORE, Samples, Server, Testbed
+from proxying.edge_traffic.testbed import PEERS, PROXY_CORE, Samples, Server, Testbed, start_nginx_backend
 from proxying.stress_rows.testbed import wait_until_idle
 
 CONNECTIONS, STREAMS = 4, 8
@@ -132,6 +131,7 @@ class Row:
     site: dict[str, str]  # The site's config for each program that has the feature.
     directory: str
     files: int = 0  # Without files, every request has a new path.
+    new_share: float = 0.0  # The share of the requests that are the first for a further file.
     is_behind_cdn: bool = False
     is_sequential: bool = False  # One request is sent at a time, and the proxies may use every core.
     is_memory: bool = False  # The row shows the worker's memory after the last round.
@@ -145,6 +145,7 @@ class Row:
         )
 
 
+DRUPAL_IMAGES = "/sites/default/files/styles/medium/public"
 ROWS = {
     "browsers": Row("Browsers with 1 KB of cookies, 1 KiB", None, PLAIN, "/items"),
     "production-cdn": Row(
@@ -155,13 +156,13 @@ ROWS = {
     "static-files": Row("Static site, one of 10,000 images", 1.5, STATIC, "/images", 10_000),
     "static-alone": Row("The same, one request at a time", 2, STATIC, "/images", 10_000, is_sequential=True),
     "static-memory": Row("The same, the worker's memory", None, STATIC, "/images", 10_000, is_memory=True),
+    "static-new": Row("Static site, 70 % new images", 1.8, STATIC, "/images", 2000, new_share=0.7),
     "wordpress-files": Row(
         "WordPress, one of 10,000 images", 1.5, WORDPRESS, "/wp-content/uploads/2026", 10_000
     ),
     "wordpress-assets": Row("WordPress, one of 200 assets", 2, WORDPRESS, "/wp-content/uploads/2026", 200),
-    "drupal-files": Row(
-        "Drupal, one of 10,000 images", 1.5, DRUPAL, "/sites/default/files/styles/medium/public", 10_000
-    ),
+    "drupal-files": Row("Drupal, one of 10,000 images", 1.5, DRUPAL, DRUPAL_IMAGES, 10_000),
+    "drupal-new": Row("Drupal, 70 % new images", 1.8, DRUPAL, DRUPAL_IMAGES, 2000, new_share=0.7),
 }
 
 
@@ -188,28 +189,29 @@ def configure(testbed: Testbed, row: Row, backend: int) -> list[Server]:
 
 def start_backend(root: Path, stack: contextlib.ExitStack) -> int:
     """Start the application, which is also the authentication service, and return its port."""
-    port, config = configs.low_port(), root / "origin.conf"
-    config.write_text(
-        configs.nginx_file(root, "origin", 1, BACKEND.format(backend=port, page="x" * PAGE_BYTES))
-    )
-    backend = Server(
-        "the backend", [program("nginx"), "-p", str(root), "-c", str(config)], config, configs.Ports()
-    )
-    for _ in stack.enter_context(backend.running(LOAD_CORE)).attempts(0.1):
-        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port)):
-            break
+    port = configs.low_port()
+    start_nginx_backend(root, "origin", BACKEND.format(backend=port, page="x" * PAGE_BYTES), port, stack)
     return port
 
 
-def write_files(public: Path, row: Row, rng: random.Random) -> None:
+def write_files(public: Path, row: Row, rounds: int, rng: random.Random) -> None:
     """Create a row's images, which stay in the page cache, and a fallback script."""
-    for name in ["/index.php", *map(row.path, range(row.files))]:
+    new_files = (WARM_UP_ROUNDS + rounds) * CONNECTIONS * REQUESTS if row.new_share else 0
+    for name in ["/index.php", *map(row.path, range(row.files + new_files))]:
         path = public / name[1:]
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(rng.randbytes(FILE_BYTES))
 
 
-def build_script(row: Row, rng: random.Random) -> Script:
+def choose_paths(row: Row, rng: random.Random) -> Iterator[str]:
+    """Yield the paths of a row's requests."""
+    new_files = itertools.count(row.files)
+    while True:
+        is_new = rng.random() < row.new_share
+        yield row.path(next(new_files) if is_new else rng.randrange(row.files or 10**9))
+
+
+def build_script(row: Row, paths: Iterator[str], rng: random.Random) -> Script:
     """Return the requests of one connection. Those from a CDN each have another visitor."""
     requests: list[list[Header]] = []
     while len(requests) < REQUESTS:
@@ -218,14 +220,14 @@ def build_script(row: Row, rng: random.Random) -> Script:
         if row.is_behind_cdn:
             extra.append(("x-forwarded-for", str(IPv4Address("10.0.0.0") + visitor)))
         for headers in visit(visitor, [""] * (1 if row.is_behind_cdn else REQUESTS)):
-            path = row.path(rng.randrange(row.files or 10**9))
+            path = next(paths)
             requests.append([(name, path if name == ":path" else value) for name, value in headers] + extra)
     return http2_script(requests)
 
 
 def request_every_file(proxy: Server, row: Row) -> None:
-    """Request each file twice, because a first request costs several times as much as a later one."""
-    paths = [row.path(number) for number in range(row.files)] * 2
+    """Request the known files, because a first request costs several times as much as a later one."""
+    paths = [row.path(number) for number in range(row.files)] * (1 if row.new_share else 2)
     for at in range(0, len(paths), REQUESTS):
         headers = next(visit(0, [""]))
         requests = [
@@ -250,11 +252,12 @@ def cost(proxy: Server, row: Row, scripts: list[Script]) -> float:
 def measure(testbed: Testbed, row: Row, backend: int, rounds: int) -> Samples:
     """Start the proxies of a row, and return each one's CPU microseconds per request in each round."""
     rng = random.Random(1)
-    write_files(testbed.directory / "public", row, rng)
+    write_files(testbed.directory / "public", row, rounds, rng)
+    paths = choose_paths(row, rng)
     with contextlib.ExitStack() as stack:
         core = None if row.is_sequential else PROXY_CORE
         proxies = [stack.enter_context(each.running(core)) for each in configure(testbed, row, backend)]
-        first = build_script(row, rng)[:1]
+        first = build_script(row, itertools.repeat(row.path(0)), rng)[:1]
         for proxy in proxies:
             for _ in proxy.attempts(0.2):
                 with contextlib.suppress(OSError, BenchError):
@@ -265,7 +268,7 @@ def measure(testbed: Testbed, row: Row, backend: int, rounds: int) -> Samples:
             wait_until_idle(proxy)
         samples: Samples = {proxy.name: [] for proxy in proxies}
         for _ in range(WARM_UP_ROUNDS + rounds):
-            scripts = [build_script(row, rng) for _ in range(CONNECTIONS)]
+            scripts = [build_script(row, paths, rng) for _ in range(CONNECTIONS)]
             for proxy in rng.sample(proxies, len(proxies)):
                 samples[proxy.name].append(cost(proxy, row, scripts))
         if row.is_memory:
@@ -276,15 +279,8 @@ def measure(testbed: Testbed, row: Row, backend: int, rounds: int) -> Samples:
 def format_row(name: str, samples: Samples, builds: list[str]) -> str:
     """Return a Markdown row, whose last cell names the better peer."""
     row = ROWS[name]
-    medians = {proxy: statistics.median(values) for proxy, values in samples.items()}
-    target = peer = min((each for each in PEERS if each in samples), key=lambda proxy: medians[proxy])
-    cells = [name, f"{row.title}: {'MiB' if row.is_memory else 'µs per request'}"]
-    cells += [f"{medians[each]:.1f}" if each in medians else "-" for each in (*PEERS, *builds)]
-    cells += [format_ratio(samples[build], samples[peer]) for build in builds]
-    if row.target is not None:
-        ratio = statistics.median(map(operator.truediv, samples["accord"], samples[peer]))
-        target = f"≤ {row.target:g} x {peer}{', missed' if ratio > row.target else ''}"
-    return f"| {' | '.join([*cells, *compare_builds(samples, builds), target])} |"
+    title = f"{row.title}: {'MiB' if row.is_memory else 'µs per request'}"
+    return format_peer_row(name, title, row.target, samples, builds)
 
 
 def main() -> int:

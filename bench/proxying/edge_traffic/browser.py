@@ -143,18 +143,24 @@ class HpackEncoder:
             self._size -= len(oldest[0]) + len(oldest[1]) + 32
 
 
-def _jwt(user: int) -> str:
+def signed_jwt(claims: dict[str, object]) -> str:
+    """Return a token that is signed with `JWT_SECRET`."""
+
     def encode(data: bytes) -> str:
         return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
+    signed = encode(b'{"alg":"HS256","typ":"JWT"}') + "." + encode(json.dumps(claims).encode())
+    return signed + "." + encode(hmac.digest(JWT_SECRET.encode(), signed.encode(), "sha256"))
+
+
+def _jwt(user: int) -> str:
     claims = {
         "sub": f"user-{user}",
         "iss": "https://login.example.com/",
         "scope": "read write",
         "exp": int(time.time()) + 86400,
     }
-    signed = encode(b'{"alg":"HS256","typ":"JWT"}') + "." + encode(json.dumps(claims).encode())
-    return signed + "." + encode(hmac.digest(JWT_SECRET.encode(), signed.encode(), "sha256"))
+    return signed_jwt(claims)
 
 
 def visit(user: int, prefixes: list[str], *, bearer: bool = False) -> Iterator[list[Header]]:

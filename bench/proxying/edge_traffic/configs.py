@@ -36,7 +36,7 @@ claims = {{ sub = "x-user" }}
 use = "compress"
 encodings = ["gzip"]
 """
-_HAPROXY_DEFAULTS = """defaults
+HAPROXY_DEFAULTS = """defaults
   mode http
   log global
   option httplog
@@ -56,7 +56,7 @@ upstream app {{ server 127.0.0.1:{backend}; keepalive 256; keepalive_requests 10
   nbthread 1
   maxconn 1000
   log stdout format raw local0 info
-{_HAPROXY_DEFAULTS}
+{HAPROXY_DEFAULTS}
 """,
     "accord": """[instance]
 data_dir = "{root}/data-{ports.web}"
@@ -185,7 +185,7 @@ def haproxy(setup: Setup, ports: Ports, workers: int) -> str:
   nbthread {workers}
   maxconn 9000
   log stdout format raw local0 info
-{_HAPROXY_DEFAULTS}
+{HAPROXY_DEFAULTS}
 frontend web
   bind 127.0.0.1:{ports.web} {tls}
   {forwarded}

@@ -24,14 +24,15 @@ upstream = "app"
 tls = {configs.accord_certificate(setup.pem)}
 """
     for name, settings in SETTINGS.items() if plugins else ():
-        text += f'[[listener.api.plugins]]\nuse = "{name}"\n{"".join(_toml_lines(settings))}'
+        text += f'[[listener.api.plugins]]\nuse = "{name}"\n{"".join(toml_lines(settings))}'
     return text
 
 
-def _toml_lines(settings: dict[str, object], above: str = "") -> Iterator[str]:
+def toml_lines(settings: dict[str, object], above: str = "") -> Iterator[str]:
+    """Yield a line for each setting. `above` is the start of every key."""
     for key, value in settings.items():
         if isinstance(value, dict):
-            yield from _toml_lines(value, f"{above}{key}.")
+            yield from toml_lines(value, f"{above}{key}.")
         else:
             yield f"{above}{key} = {value!r}\n"
 

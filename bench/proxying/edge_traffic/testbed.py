@@ -68,6 +68,12 @@ class Server:
             time.sleep(interval_s)
         raise BenchError(f"{self.name} did not send the expected response. Its output:\n{tail(self._output)}")
 
+    def wait_until_listening(self, port: int) -> None:
+        """Wait until this server accepts connections on a port."""
+        for _ in self.attempts(0.1):
+            with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port)):
+                return
+
     def wait_until_proxying(self) -> None:
         """Wait until a request through this proxy succeeds."""
         for _ in self.attempts(0.2):
@@ -89,6 +95,15 @@ class Server:
                 rss = Path(f"/proc/{pid}/smaps_rollup").read_text().split("Rss:")[1].split()[0]
                 processes.append((len(os.listdir(f"/proc/{pid}/fd")), int(rss)))
         return max(processes)[1]
+
+
+def start_nginx_backend(root: Path, name: str, http: str, port: int, stack: contextlib.ExitStack) -> None:
+    """Run nginx with the `http` block on the clients' core until `stack` ends, and wait for its port."""
+    config = root / f"{name}.conf"
+    config.write_text(configs.nginx_file(root, name, 1, http))
+    command = [program("nginx"), "-p", str(root), "-c", str(config)]
+    backend = Server("the backend", command, config, configs.Ports())
+    stack.enter_context(backend.running(LOAD_CORE)).wait_until_listening(port)
 
 
 class Testbed:
@@ -186,6 +201,4 @@ class Testbed:
             server = stack.enter_context(
                 Server("a backend", command, config, configs.Ports()).running(LOAD_CORE)
             )
-            for _ in server.attempts(0.1):
-                with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port)):
-                    break
+            server.wait_until_listening(port)

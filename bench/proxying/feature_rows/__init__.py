@@ -1,0 +1,1 @@
+"""The sites, the client and the rows of `features.py`."""
