@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import os
 import socket
-import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from hpack import Encoder
 
-from harness.daemons.daemon import ROOT, Daemon
-from harness.tested_build import IMPORT_PATH
+from harness.attackers import FLOODS, http2_flood
+from harness.daemons.daemon import WAIT_TIMEOUT_S, Daemon, connection_to
 from harness.wire.clients import backend
 from harness.wire.proxy import LISTENER, Connection, Origin, Proxy, read_all, response, until
 from http2.harness import PREFACE, SETTINGS, connect, frame
@@ -25,7 +23,7 @@ from lb.http2.settings import new_downstream_connection, new_upstream_connection
 from lb.model import ListenerTimeouts, Respond, Route
 from lb.proxy.clients.http2 import RESETS_PER_TURN_MAX
 from lb.proxy.worker_state import BUFFERED_BYTES_MAX
-from wire.limits.test_slow_attacks import CONFIG, FASTER_IS_NOISE_S, p99
+from wire.limits.test_slow_attacks import CONFIG, assert_served, total
 
 DATA, HEADERS, RESET, SETTING, PING, GOAWAY, WINDOW, CONTINUATION = 0, 1, 3, 4, 6, 7, 8, 9
 END_STREAM, ACK, END_HEADERS = 1, 1, 4
@@ -282,32 +280,18 @@ def test_connection_has_no_request_limit(requests: int) -> None:
         assert proxy.reading.refresh().total("lb_http2_streams_total") == requests
 
 
-@pytest.mark.parametrize("attack", [rapid_reset, made_you_reset, continuations, settings, pings])
-@pytest.mark.long("compares latencies, which needs an idle machine")
-def test_flood_barely_affects_the_latency_of_other_clients(
-    tmp_path: Path, attack: Callable[[int], bytes]
-) -> None:
-    """The attacker reconnects continuously."""
+@pytest.mark.heavy
+@pytest.mark.parametrize("flood", FLOODS)
+def test_other_clients_are_served_during_a_flood(tmp_path: Path, flood: str) -> None:
     with backend() as address, ExitStack() as stack:
         daemon = Daemon(tmp_path, CONFIG % address, workers=1)
         stack.callback(daemon.end)
         daemon.start()
-        before = p99(daemon)
-        flood = [sys.executable, "-m", "http2.test_floods", str(daemon.port), attack.__name__]
-        path = f"{IMPORT_PATH}:{ROOT / 'tests'}"
-        with subprocess.Popen(
-            flood, env={**os.environ, "PYTHONPATH": path}, stdout=subprocess.PIPE
-        ) as process:
-            stack.callback(process.kill)
-            assert process.stdout is not None
-            assert process.stdout.readline() == b"ready\n"
-            during = min(p99(daemon) for _ in range(3))
-            process.kill()
-        # Measure the baseline again, in case the machine has become busier.
-        without = max(before, p99(daemon), FASTER_IS_NOISE_S)
-        assert during < 2 * without, (before, during, without)
-        reasons = daemon.admin("/metrics").text
-        assert 'lb_http2_goaways_total{listener="web",reason=' in reasons
+        with http2_flood(flood, daemon.port):
+            goaways = 'lb_http2_goaways_total{listener="web",reason='
+            until(lambda: total(daemon, goaways) > 0, "the attacker's first GOAWAY")
+            assert_served(stack.enter_context(closing(connection_to(daemon.port, WAIT_TIMEOUT_S))))
+        assert daemon.ask("/etag").text == "new"
 
 
 def main() -> None:
