@@ -8,6 +8,8 @@ include Makefile
 
 # Output of `compare`. To keep a table, replace the file in bench/results/ with it.
 RESULT ?= out/bench.md
+# Output of `figures`.
+FIGURES ?= out/figures.md
 # `compare` passes OPTIONS to bench/proxying/compare.py, and these to its other scripts.
 EDGE_OPTIONS :=
 STRESS_OPTIONS :=
@@ -23,7 +25,7 @@ HTTP3_CADDY ?= out/caddy/bin/caddy
 BASE ?=
 BUILDS = --lb $(COMPILED)/venv/bin/lb $(if $(BASE),--also base=$(BASE))
 
-.PHONY: address-lists balancing compare cluster cluster-size failover footprint instructions instructions-python large-machines pauses php reloads servers worst-request zones
+.PHONY: address-lists attacks balancing compare cluster cluster-size failover features figures footprint growth instructions instructions-python large-machines pauses php reloads servers worst-request zones
 
 compare: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about an hour)
 	@mkdir -p $(dir $(RESULT))
@@ -45,8 +47,31 @@ compare: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy
 	    --rounds 3 --seconds 3 --out out/part.md $(OPTIONS) && { cat out/part.md; echo; } >>$(RESULT) || exit 1; \
 	done
 
+# Appends a script's command and its table to FIGURES.
+define figure
+	printf '## %s\n\n```sh\n.venv/bin/python %s\n```\n\n' '$(notdir $(1))' '$(strip $(1) $(2))' >>$(FIGURES)
+	$(BIN)/python $(1) $(2) >out/part.md && { grep -v '^round ' out/part.md; echo; } | tee -a $(FIGURES)
+endef
+EDGE_FIGURES := h2-1k,h1-1k,post-h2,plugins-1k,plugins-32k
+VISITORS_FIGURES := browsers,production-cdn,auth-upstream,static-new,drupal-new
+SITES_FIGURES := files-thumbs,files-first,files-24m,bundle-static-zstd
+PEERS_AND_ACCORD := nginx,haproxy,accord
+
+figures: compiled bench-packages ## Measure the headline figures into one file; some rows need BASE (about 12 minutes)
+	@mkdir -p out $(dir $(FIGURES)) && : >$(FIGURES)
+	$(call figure,bench/proxying/compare.py,$(BUILDS) --only $(PEERS_AND_ACCORD) --size 1k --rounds 7 --seconds 2)
+	$(call figure,bench/proxying/edge.py,$(BUILDS) --rows $(EDGE_FIGURES) --rounds 9)
+	$(call figure,bench/proxying/visitors.py,$(BUILDS) --rows $(VISITORS_FIGURES) --rounds 9)
+	$(call figure,bench/proxying/sites.py,$(BUILDS) --rows $(SITES_FIGURES) --rounds 7)
+	$(call figure,bench/proxying/features.py,$(BUILDS) --rounds 9)
+	$(call figure,bench/control_plane/growth.py,$(BUILDS) --rounds 3)
+	$(call figure,bench/control_plane/footprint.py,--lb $(COMPILED)/venv/bin/lb --rows idle --rounds 1)
+
 address-lists: compiled bench-packages ## Compare a deny_file of 500,000 networks with nginx's geo (about 3 minutes)
 	$(BIN)/python bench/control_plane/address_lists.py --lb $(COMPILED)/venv/bin/lb $(if $(BASE),--base $(BASE)) $(OPTIONS)
+
+attacks: compiled test-packages ## Measure a client's latency during slow attacks and HTTP/2 floods (about a minute)
+	$(BIN)/python bench/guards/attacks.py $(BUILDS) $(OPTIONS)
 
 balancing: compiled balancing-packages ## Compare how well Accord, nginx and HAProxy balance (about 10 minutes)
 	$(BIN)/python bench/balancing/quality.py --lb $(COMPILED)/venv/bin/lb $(OPTIONS)
@@ -63,6 +88,12 @@ cluster-size: $(VENV)/.installed ## Compare the cost of a member in clusters of 
 
 failover: $(VENV)/.installed-dev test-packages ## Measure how quickly keepalived moves a virtual address (needs root; about 4 minutes)
 	$(BIN)/python bench/clustering/virtual_address.py $(OPTIONS)
+
+features: compiled bench-packages ## Compare fixed responses, plugins and the cache with nginx and HAProxy (about a minute)
+	$(BIN)/python bench/proxying/features.py $(BUILDS) $(OPTIONS)
+
+growth: compiled bench-packages ## Measure the cost of many backends, sites, routes and workers, compared with BASE (about 5 minutes)
+	$(BIN)/python bench/control_plane/growth.py $(BUILDS) $(OPTIONS)
 
 large-machines: compiled bench-packages ## Measure many workers, 10,000 health checks and tracing (about 10 minutes)
 	$(BIN)/python bench/proxying/large_machines.py $(BUILDS) $(OPTIONS)

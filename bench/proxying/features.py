@@ -1,7 +1,7 @@
 """
 Compare Accord with nginx and HAProxy on one feature at a time: fixed responses, plugins and the cache.
 
-    python bench/proxying/features.py --lb out/compiled/venv/bin/lb     # all rows, about half a minute
+    python bench/proxying/features.py --lb out/compiled/venv/bin/lb     # all rows, about a minute
     python bench/proxying/features.py --rows reply-deny,plugin-cors --also base=old/bin/lb
 
 The fixtures are those of `edge.py`, and the clients use TLS and HTTP/1.1. bench/README.md explains the rows.

@@ -121,12 +121,43 @@ def test_sites_benchmark_reports_each_selected_row(tmp_path: Path) -> None:
 
 @pytest.mark.long("runs a benchmark")
 def test_visitors_benchmark_reports_each_selected_row(tmp_path: Path) -> None:
-    rows = ["production-cdn", "auth-upstream", "wordpress-assets"]
+    rows = ["production-cdn", "auth-upstream", "wordpress-assets", "drupal-new"]
 
     done = run_benchmark(tmp_path, "proxying/visitors.py", "--rows", ",".join(rows), "--rounds", "1")
 
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.findall(r"^\| ([\w-]+) \|.* [\d.]+ \| ≤ ", done.stdout, re.MULTILINE) == rows
+
+
+@pytest.mark.long("runs a benchmark")
+def test_features_benchmark_reports_every_row(tmp_path: Path) -> None:
+    done = run_benchmark(tmp_path, "proxying/features.py", "--rounds", "1")
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    rows = re.findall(r"^\| ([\w-]+) \|.* [\d.]+ \| ≤ ", done.stdout, re.MULTILINE)
+    assert (len(rows), rows[0], rows[-1]) == (19, "reply-redirect", "plugin-jwt-new-large")
+
+
+@pytest.mark.long("runs a benchmark")
+def test_growth_benchmark_reports_every_row(tmp_path: Path) -> None:
+    sizes = ["--backends", "20", "--sites", "5", "--routes", "200", "--workers", "2"]
+
+    done = run_benchmark(tmp_path, "control_plane/growth.py", "--rounds", "1", *sizes)
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    rows = re.findall(r"^\| ([\w-]+) \| [^|]+ \| [\d.]+ ", done.stdout, re.MULTILINE)
+    assert (len(rows), rows[0], rows[-1]) == (9, "api-backend-backends", "reload-plugin")
+
+
+@pytest.mark.long("runs a benchmark")
+@pytest.mark.needs("slowhttptest")
+def test_attacks_benchmark_reports_each_selected_row(tmp_path: Path) -> None:
+    rows = ["slow-headers", "pings"]
+
+    done = run_benchmark(tmp_path, "guards/attacks.py", "--rows", ",".join(rows), "--rounds", "1")
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.findall(r"^\| ([\w-]+) \| accord \|.* [\d.]+ \| ≤ ", done.stdout, re.MULTILINE) == rows
 
 
 @pytest.mark.long("runs a benchmark")
