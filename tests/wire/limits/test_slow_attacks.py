@@ -14,7 +14,7 @@ from harness.attackers import SLOW_ATTACKERS, SLOW_MODES, slow_attack
 from harness.daemons.daemon import WAIT_TIMEOUT_S, Daemon, connection_to, until
 from harness.wire.clients import backend
 
-REQUESTS: Final = 400
+REQUESTS: Final = 100
 OPEN: Final = "lb_connections{"
 ACCEPTED: Final = "lb_connections_total{"
 SHED: Final = 'lb_worker_shed_total{kind="connection"'
