@@ -55,3 +55,15 @@ def test_endpoint_is_visited_until_its_gauges_are_zero(upstream: LiveUpstream) -
     upstream.end_attempt(live, 0.0)
     assert in_flight_after_tick(upstream) == 0
     assert not live.is_listed_as_used
+
+
+def test_quiet_upstream_is_skipped_until_an_attempt_starts(upstream: LiveUpstream) -> None:
+    meters = upstream.worker.meters
+    queued = meters.gauge("lb_queue_length", upstream=upstream.name)
+    meters.view[queued] = 7  # A visit would reset it.
+    upstream.on_tick(0.0)
+    assert meters.view[queued] == 7
+
+    upstream.count_attempt_start(upstream.endpoints_named(["app:80"])[0])
+    assert in_flight_after_tick(upstream) == 1
+    assert meters.view[queued] == 0
