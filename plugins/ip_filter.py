@@ -100,6 +100,8 @@ class IpFilter(Plugin["IpFilter.Config"], ExplainsVerdict, FiltersAddresses):
 
     def stop(self) -> None:
         """Stop following the files."""
+        if not self._files:  # This is also the case if `start` has failed.
+            return
         for each in self._files:
             each.observers.discard(self._on_list_change)
         # A large list has a descriptor, which must not wait for the garbage collector.
