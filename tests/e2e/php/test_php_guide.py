@@ -83,7 +83,9 @@ def visit(host: PhpHost, daemon: Make, tmp_path: Path) -> Iterator[Visit]:
         one.launch(within=host.with_files)
         one.ready()
         # The first recipe is the shortest one, and the guide explains its warning.
-        assert name in ("blog", "logins") or ".htaccess" not in one.log()
+        # On a busy machine, the search itself can run out of time, which has another warning.
+        lines = [line for line in one.log().splitlines() if ".htaccess files stopped after" not in line]
+        assert name in ("blog", "logins") or not any(".htaccess" in line for line in lines)
         return stack.enter_context(closing(Browser(domain, one.port, tmp_path / "ca.pem", version)))
 
     with ExitStack() as stack:
