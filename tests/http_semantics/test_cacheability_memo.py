@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from lb.http import long_lived
-from lb.http.caching import cache_policy
 from lb.http.caching.cache_policy import (
     CacheDefaults,
     Freshness,
@@ -105,10 +103,8 @@ def test_responses_with_one_remembered_signature_have_the_same_freshness() -> No
 
 def test_the_signature_covers_every_header_that_the_policy_reads() -> None:
     """Otherwise a response could be stored because one without that header was."""
-    source = "".join(
-        Path(each.__file__).with_name(each.__name__.rpartition(".")[2] + ".py").read_text()
-        for each in (cache_policy, long_lived)
-    )
+    package = Path(__file__).parents[2] / "lb/http"
+    source = "".join((package / name).read_text() for name in ("caching/cache_policy.py", "long_lived.py"))
     names = set(re.findall(r'header_values\([\w., ]+ b"([\w-]+)"\)', source))
     request_headers = {"accept", "prefer"}
     # These select a variant, a range or a validator. Date matters only without `has_fixed_lifetime`.
