@@ -81,7 +81,7 @@ types: $(VENV)/.installed-dev
 test-unit: $(VENV)/.installed-dev $(BINDING)
 	$(call run_tests,$(PYTEST) --suite unit,--numprocesses 2 --dist loadfile)
 
-test: $(VENV)/.installed-dev $(BINDING) ## Run the unit tests and the core integration tests (five minutes; needs only Python)
+test: $(VENV)/.installed-dev $(BINDING) ## Run the unit tests and the core integration tests (about ten minutes; needs only Python)
 	$(call run_tests,$(PYTEST) --suite quick,$(QUICK_PARALLEL))
 
 # .ci/run leaves out the tests marked `heavy`, unless FULL=1 is set.

@@ -6,7 +6,7 @@ $(error Run this in the root of the checkout: make -f bench/Makefile TARGET)
 endif
 include Makefile
 
-# Output of `compare`. To keep a table, replace the file in bench/results/ with it.
+# Output of `compare`.
 RESULT ?= out/bench.md
 # Output of `figures`.
 FIGURES ?= out/figures.md
@@ -52,7 +52,7 @@ define figure
 	printf '## %s\n\n```sh\n.venv/bin/python %s\n```\n\n' '$(notdir $(1))' '$(strip $(1) $(2))' >>$(FIGURES)
 	$(BIN)/python $(1) $(2) >out/part.md && { grep -v '^round ' out/part.md; echo; } | tee -a $(FIGURES)
 endef
-EDGE_FIGURES := h2-1k,h1-1k,post-h2,plugins-1k,plugins-32k
+EDGE_FIGURES := h2-1k,h1-1k,post-h2,plugins-1k,plugins-32k,filter-100k,redirects-100k,site-logs
 VISITORS_FIGURES := browsers,production-cdn,auth-upstream,static-new,drupal-new
 SITES_FIGURES := files-thumbs,files-first,files-24m,bundle-static-zstd
 PEERS_AND_ACCORD := nginx,haproxy,accord

@@ -21,7 +21,7 @@ A dotted key belongs to a nested table: `health.path = "/up"` equals `health = {
 Durations (`"250ms"`, `"2s"`, `"5m"`, `"1h"`), sizes (`"512B"`, `"64KiB"`) and percentages need a unit.
 A key that takes a list also accepts a single value.
 Relative file names are relative to the directory of the config file.
-[Sites and routes](../guides/sites.md) explains which keys a route inherits from its site.
+[Routing](routing.md#what-a-route-inherits) explains which keys a route inherits from its site.
 
 ## How keys are named
 
