@@ -128,6 +128,7 @@ def check_url(url: str, *examples: str, query: bool = True) -> None:
         invalid = parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0
         invalid = invalid or " " in url or not url.isprintable()
         invalid = invalid or bool(parts.username or parts.fragment or (parts.query and not query))
+        (parts.hostname or "").encode("idna")  # This rejects a label that is empty or too long.
     except ValueError:
         invalid = True
     if invalid:

@@ -333,6 +333,7 @@ async def test_stopping_abandons_the_copies_in_flight() -> None:
         ({"url": "shadow:9000"}, "is not a valid URL"),
         ({"url": "http://shadow/?a=b"}, "is not a valid URL"),
         ({"url": "http://a:b@shadow/"}, "is not a valid URL"),
+        ({"url": "http://a..example/"}, "is not a valid URL"),
         ({"url": "http://a/", "concurrent_max": 501}, "concurrent_max must be between 1 and 500"),
         ({"url": "http://a/", "concurrent_max": 500, "body_max": "1MiB"}, "at most 256MiB"),
         ({"url": "http://a/", "timeout": "2m"}, "at most 60s"),
