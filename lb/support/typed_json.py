@@ -28,6 +28,11 @@ def from_json(kind: type[T], data: object) -> T:
     return value
 
 
+def prepare_converter(kind: type) -> None:
+    """Build what `from_json` needs for `kind` now, so that forked processes share it."""
+    _converter(kind)
+
+
 def non_default_fields(value: Any) -> dict[str, Any]:
     """Return those fields of a data class instance that `from_json` needs in order to restore it."""
     defaults = _defaults(cast("Any", type(value)))

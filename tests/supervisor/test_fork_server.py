@@ -17,6 +17,7 @@ import pytest
 
 from lb.ipc import channel
 from lb.ipc.message import encode_message
+from lb.ipc.supervisor_messages import Preload
 from lb.supervisor.children import Process
 from lb.supervisor.fork_server import ForkRequest, ForkServer
 
@@ -101,7 +102,9 @@ def test_fork_server_exits_normally_if_the_supervisor_leaves_during_a_request(
     )  # Nobody could reap a child.
     with closing(ForkServer()) as server, socket.socket() as passed:
         server._sock.shutdown(socket.SHUT_RD)
-        socket.send_fds(server._sock, [encode_message(ForkRequest(["lb.control"], 3))], [passed.fileno()])
+        socket.send_fds(
+            server._sock, [encode_message(ForkRequest(["lb.control"], 3, Preload()))], [passed.fileno()]
+        )
         ended = os.waitid(os.P_PID, server._pid, os.WEXITED | os.WNOWAIT)
     assert ended is not None
     assert ended.si_status == 0

@@ -87,3 +87,20 @@ for path in next(filter(os.path.isdir, BUILTIN_DIRS)).glob("*.py"):
     output = subprocess.check_output([sys.executable, "-c", script], text=True)
 
     assert output.split() == ["True"] * len(BUILTIN_TRAITS)
+
+
+@pytest.mark.slow
+def test_a_worker_builds_no_decoder_for_the_config_after_the_fork() -> None:
+    script = """
+from lb.ipc.supervisor_messages import Preload
+from lb.model import Route
+from lb.supervisor.fork_server import _prepare_workers
+from lb.support import typed_json
+
+_prepare_workers(Preload())
+before = typed_json._converter.cache_info().misses
+typed_json.prepare_converter(Route)
+print(typed_json._converter.cache_info().misses - before)
+"""
+
+    assert subprocess.check_output([sys.executable, "-c", script], text=True) == "0\n"
