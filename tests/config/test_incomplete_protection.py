@@ -119,6 +119,8 @@ INNER = ('files = "www/team/next"', LOGIN)
 EXPOSED = '"/team/next/" serves them without its jwt'
 TEAM = 'files = "www/team"'
 DENY_AVOIDED = '"/team/next/" serves them without its deny'
+DENIED_SCRIPT = 'deny = "/xmlrpc.php"'
+SCRIPT_OFFERED = '"/team/xmlrpc.php" serves a file that it denies'
 
 
 @pytest.mark.parametrize(
@@ -166,6 +168,15 @@ DENY_AVOIDED = '"/team/next/" serves them without its deny'
         ([OUTER], [TEAM, 'deny = "/.git/"'], ""),
         ([OUTER], [TEAM, f'route.a = {{ path = "/api/", {APP} }}', 'deny = "/api/internal/"'], ""),
         ([OUTER], [OUTER, 'deny = "/next/"'], ""),
+        ([OUTER], [TEAM, DENIED_SCRIPT], ""),
+        ([OUTER, PHP, 'fastcgi.scripts = "=/index.php"'], [TEAM, DENIED_SCRIPT], ""),
+        ([OUTER, PHP, 'fastcgi.scripts = "/team/"'], [TEAM, DENIED_SCRIPT], SCRIPT_OFFERED),
+        ([OUTER, PHP], [TEAM, DENIED_SCRIPT], SCRIPT_OFFERED),
+        ([OUTER, 'types.php = "text/plain"'], [TEAM, DENIED_SCRIPT], SCRIPT_OFFERED),
+        ([OUTER, PHP, 'deny = "=/team/xmlrpc.php"'], [TEAM, DENIED_SCRIPT], ""),
+        ([OUTER, "deny = '~[.]json$'"], [TEAM, 'deny = "/composer.json"'], ""),
+        ([OUTER, "deny = '~[.]sql$'"], [TEAM, 'deny = "/composer.json"'], "a file that it denies"),
+        ([OUTER, "deny = '~[.]d$'"], [TEAM, 'deny = "/conf.d"'], '"/team/conf.d/" serves them'),
         ([OUTER], ['files = "www2"', LOGIN], ""),
         ([OUTER], ['files = "www/.next"', LOGIN], ""),
         ([OUTER], ['files = "www/team"', BLOCKLIST], ""),
@@ -174,6 +185,7 @@ DENY_AVOIDED = '"/team/next/" serves them without its deny'
 )
 def test_a_public_site_around_a_protected_one(workdir: ConfigDir, outer, inner, message: str) -> None:
     workdir.write("", "www/team/next/index.html")
+    workdir.write("", "www/team/conf.d/a")
     (workdir.path / "link").symlink_to("www")
 
     check(workdir, LISTENER + site("shop", *outer) + site("next", *inner), message)
@@ -201,6 +213,7 @@ def test_the_remedy_closes_a_file_that_the_inner_site_denies(workdir: ConfigDir)
     fixed = GuardedSite(workdir, LISTENER + site("shop", OUTER, deny) + inner)
 
     assert fixed.request("/team/settings.ini").route.name == "shop._deny"
+    assert "files =" not in error.hint  # A single file cannot be mounted.
 
 
 def test_flat_routes_for_different_hosts_count_as_sites(workdir: ConfigDir) -> None:

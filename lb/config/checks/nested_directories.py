@@ -7,6 +7,7 @@ import os
 from collections.abc import Iterator
 from functools import cache
 from pathlib import PurePath
+from typing import Final
 from urllib.parse import quote, unquote
 
 from lb.config.checks.ineffective import IneffectiveSetting
@@ -26,6 +27,8 @@ from lb.http.routes.pattern_prefixes import common_start, expand_first_group
 from lb.http.routes.route_order import path_precedence
 from lb.http.routes.route_patterns import path_matches
 from lb.model import DENIED
+
+_DENY: Final = "deny"
 
 
 def find_published_directories(nesting: RouteNesting) -> Iterator[IneffectiveSetting]:
@@ -58,8 +61,33 @@ def find_published_directories(nesting: RouteNesting) -> Iterator[IneffectiveSet
             inside = quote(top) + directory.removeprefix(owner.mount_prefix)
             url = _url_of(outer, inside)
             is_reachable = outer.route.external_symlinks or not is_linked
-            if url and is_reachable and _is_visible(outer.route, inside) and rules.leave_to(outer, url):
+            if not (url and is_reachable and _is_visible(outer.route, inside) and rules.leave_to(outer, url)):
+                continue
+            if check != _DENY or not _is_file(outer, inside):
                 yield _error(outer, owner, check, url, inside)
+            elif _offers_file(nesting, outer, inside) and not rules.denies(outer, url.rstrip("/")):
+                yield _file_error(outer, owner, url.rstrip("/"))
+
+
+def _local_path(outer: RoutePath, inside: str) -> str:
+    return os.path.normpath((outer.route.files or "") + unquote(inside))
+
+
+def _is_file(outer: RoutePath, inside: str) -> bool:
+    """Whether a denied prefix names a file, as `/xmlrpc.php` does. The file need not exist yet."""
+    path = _local_path(outer, inside)
+    return bool(PurePath(path).suffix) and not os.path.isdir(path)
+
+
+def _offers_file(nesting: RouteNesting, outer: RoutePath, inside: str) -> bool:
+    """Whether a mount sends or runs a file. It sends a PHP script only if `types` says so."""
+    route = outer.route
+    if not inside.endswith(".php") or "php" in (route.types or ()):
+        return True
+    if not nesting.config.uses_fastcgi(route):
+        return False
+    scripts = route.fastcgi.scripts if route.fastcgi else []
+    return not scripts or any(path_matches(each, inside) for each in scripts)
 
 
 def _url_of(outer: RoutePath, inside: str) -> str:
@@ -95,7 +123,7 @@ def _denied_directories(nesting: RouteNesting) -> Iterator[tuple[RoutePath, str,
             around = nesting.prefixes_around(rule.route, directory + "/")
             mount = next((each for each in around if each.route.refusal != DENIED), None)
             if mount and mount.route.files and not mount.route.internal:
-                yield mount, directory, "deny"
+                yield mount, directory, _DENY
 
 
 def _restriction(nesting: RouteNesting, each: RoutePath) -> str:
@@ -144,6 +172,18 @@ class _PathRules:
             return False
         return any(not self._is_overridden(outer, url, scope) for scope in scopes_of(outer.route))
 
+    def denies(self, outer: RoutePath, url: str) -> bool:
+        """Whether a `deny` closes one URL on all hosts of `outer`, for example by its extension."""
+        return all(
+            any(
+                each.route.refusal == DENIED
+                and share_listener(each.route, outer.route)
+                and path_matches(each.path, url)
+                for each in self._index.around(url, scope)
+            )
+            for scope in scopes_of(outer.route)
+        )
+
     def _is_overridden(self, outer: RoutePath, url: str, scope: tuple[str, str]) -> bool:
         """Whether another route takes them. If that serves the same files, it is judged in its turn."""
         rank = path_precedence(as_model(*outer))
@@ -161,16 +201,26 @@ def _covers(pattern: str | None, url: str) -> bool:
     return all(path_matches(pattern, url + each) for each in ("a", "b/c.html"))
 
 
+def _remedy(outer: RoutePath, closed: str) -> str:
+    if outer.route.site:
+        return f"add deny = {closed} to site.{outer.route.site}"
+    return f"add a route for the same hosts with path = {closed} and respond.status = 403"
+
+
 def _error(outer: RoutePath, owner: RoutePath, check: str, url: str, inside: str) -> IneffectiveSetting:
     closed = json.dumps(url)
-    directory = os.path.normpath((outer.route.files or "") + unquote(inside))
-    if outer.route.site:
-        remedy = f"add deny = {closed} to site.{outer.route.site}"
-    else:
-        remedy = f"add a route for the same hosts with path = {closed} and respond.status = 403"
     return IneffectiveSetting(
         ("route", outer.name, "files"),
         f"this directory contains the files of {owner.key_path}, so {closed} serves them without its {check}",
-        f"{remedy}, or move those files elsewhere; if they are meant to be public here, give them a route:"
-        f" {{ path = {closed}, files = {json.dumps(directory)} }}",
+        f"{_remedy(outer, closed)}, or move those files elsewhere; if they are meant to be public here, give"
+        f" them a route: {{ path = {closed}, files = {json.dumps(_local_path(outer, inside))} }}",
+    )
+
+
+def _file_error(outer: RoutePath, owner: RoutePath, url: str) -> IneffectiveSetting:
+    closed = json.dumps(url)
+    return IneffectiveSetting(
+        ("route", outer.name, "files"),
+        f"this directory contains the files of {owner.key_path}, so {closed} serves a file that it denies",
+        f"{_remedy(outer, closed)}, or move those files elsewhere",
     )
