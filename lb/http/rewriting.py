@@ -45,10 +45,12 @@ class Replacement:
         if any("\\" in each for each in self.texts):
             raise ValueError("a backslash must refer to a group, as in \\1 or \\g<name>; otherwise write %5C")
 
-    def expand(self, captured: Sequence[str]) -> str:
+    def expand(self, captured: list[str]) -> str:
         """Return the text with each reference replaced. `captured` is indexed by the groups' numbers."""
-        filled = [self.texts[index] + captured[group] for index, group in enumerate(self.groups)]
-        return "".join(filled) + self.texts[-1]
+        text = self.texts[0]
+        for index, group in enumerate(self.groups):
+            text = text + captured[group] + self.texts[index + 1]
+        return text
 
 
 class PathRewriteRule:
@@ -140,7 +142,7 @@ def is_below(path: str, prefix: str) -> bool:
 
 
 def _target(path: str, query: str) -> str:
-    if path[:1] == "/":
+    if path.startswith("//") or path.startswith("/\\"):  # noqa: PIE810  # This is faster when compiled.
         path = "/" + path.lstrip("/\\")  # Some servers read //x and /\x as a host.
     return f"{path}?{query}" if query else path
 
