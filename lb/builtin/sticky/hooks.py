@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from lb.http.headers import Headers, _HeaderName
 from lb.plugin.message_state import (
     RequestState,
     ResponseState,
@@ -12,6 +13,9 @@ from lb.plugin.message_state import (
     headers_of_response,
     state_of,
 )
+
+if TYPE_CHECKING:
+    from mypy_extensions import i64
 
 SEPARATOR: Final = ".lb-"  # Separates the session ID from the affinity token.
 
@@ -40,6 +44,7 @@ class AffinityHooks:
         self._by_token = by_token
         self._cookie = cookie
         self._header = header
+        self._field = _HeaderName(header)
         self._state_key = f"sticky/{cookie}"
 
     def on_request(self, req: RequestState) -> None:
@@ -62,14 +67,22 @@ class AffinityHooks:
         """Set the cookie unless it already names this endpoint, and tag the session header."""
         if not res.backend or res.backend.startswith("/"):  # A generated response or a static file.
             return
-        sessions = headers_of_response(res).all(self._header)
-        if sessions and sessions[0]:
-            self._issuer.tag_session(req, res, sessions[0])
+        if self._may_have_session(res._headers, res._fields.names):
+            sessions = headers_of_response(res).all(self._header)
+            if sessions and sessions[0]:
+                self._issuer.tag_session(req, res, sessions[0])
         if state_of(req).get(self._state_key) != res.endpoint and not req.keeps_affinity:
             self._issuer.set_cookie(req, res)
 
+    def _may_have_session(self, headers: Headers | None, received_names: i64) -> bool:
+        """Return False for most messages without the session header, which then need no `Headers`."""
+        field = self._field
+        return headers is not None or field.is_framing or received_names & field.bit == field.bit
+
     def _pop_session_token(self, req: RequestState) -> str | None:
         """Remove the affinity token from the session header and return it, or return None."""
+        if not self._may_have_session(req._headers, req._head.fields.names):
+            return None
         headers = headers_of_request(req)
         sessions = headers.all(self._header)
         if not sessions:
