@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from lb.builtin.jwt.hooks import has_token_form
 from lb.errors import OperatorError
 from lb.http.header_lists import COOKIES_MAX
 from lb.testing import FakeContext, call, make
@@ -54,6 +56,21 @@ def test_public_key_algorithms_are_verified(kind: str, algorithm: str, source: s
     assert status(plugin, token(None, kind, algorithm, kid="1")) == 200
     other = "RSA" if kind != "RSA" else "P-256"
     assert status(plugin, token(None, other, "RS256" if kind != "RSA" else "ES256", kid="1")) == 401
+
+
+@given(st.lists(st.text("aZ9-_") | st.text("a=+/ \né", max_size=2), max_size=4).map(".".join))
+def test_a_token_has_three_parts_in_base64(text: str) -> None:
+    assert has_token_form(text) == bool(re.fullmatch(r"[\w-]+\.[\w-]*\.[\w-]+", text, re.ASCII))
+
+
+def test_a_public_key_never_serves_as_a_secret() -> None:
+    secret = "ssh-ed25519 " + "A" * 68
+    plugin = make_plugin(secret=secret)
+    text = unsigned_token({"alg": "HS256"}).removesuffix(".")
+    signature = encode_segment(hmac.digest(secret.encode(), text.encode(), "sha256"))
+
+    for _ in range(2):
+        assert rejection_reason(plugin, f"{text}.{signature}") == "the token is malformed"
 
 
 @pytest.mark.parametrize("algorithm", ["HS256", "HS384", "HS512"])

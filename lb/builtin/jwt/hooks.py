@@ -17,6 +17,7 @@ from lb.plugin.message_state import RequestState, headers_of_request, query_of
 # A token begins with `{` in Base64. The group is optional so that a failed candidate is consumed,
 # and not scanned again from each of its hyphens.
 _EMBEDDED_TOKEN: Final = re.compile(r"e[wy](?<!\w..)[\w-]{6,}+(\.[\w-]*+\.)?")
+_BASE64URL: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 
 
 class VerifiedUser:
@@ -108,6 +109,13 @@ class TokenCheck:
             headers.set(self._header, values[0])  # Drops look-alikes such as X.Token.
         if self._cookie:
             self._verifier.drop_unverified_cookies(req, token)
+
+
+def has_token_form(token: str) -> bool:
+    """Whether a text is three parts in Base64 between dots, of which only the middle one may be empty."""
+    if not token.isascii() or token.startswith(".") or token.endswith("."):
+        return False
+    return token.encode().translate(None, _BASE64URL) == b".."
 
 
 def may_contain_token(query: str) -> bool:
