@@ -246,6 +246,18 @@ def test_status_names_what_the_quorum_depends_on(
     assert replace(status, store="etcd://10.0.0.9").placement_warnings() == []
 
 
+def test_stopped_voter_counts_as_lost_at_once() -> None:
+    members = tuple(
+        MemberStatus(f"m{n}", "", "voter", n, last_contact_ms=1, stopped=n == 2) for n in range(3)
+    )
+    status = ClusterStatus("g", "leader", "m0", 1, 1, 1, 1, True, "ok", members=members)
+
+    assert status.failure_tolerance == 0
+    assert _describe_unavailable_members(status, {}).startswith(
+        "m2: stopped, and the cluster can lose no more"
+    )
+
+
 def test_reachable_but_stuck_voter_counts_as_lost() -> None:
     members = tuple(MemberStatus(f"m{n}", "", "voter", n, last_contact_ms=1) for n in range(3))
     status = ClusterStatus("g", "leader", "m0", 1, 1, 1, 1, True, "ok", members=members)

@@ -47,6 +47,11 @@ class MemberStatus:
         """Whether the member has been out of contact long enough to count as unavailable."""
         return self.last_contact_ms is not None and self.last_contact_ms > UNRESPONSIVE_MS
 
+    @property
+    def is_absent(self) -> bool:
+        """Whether the member is unresponsive, or has announced its stop, which needs no timeout."""
+        return self.stopped or self.is_unresponsive
+
 
 @dataclass(frozen=True, slots=True)
 class VirtualAddressStatus:
@@ -132,7 +137,7 @@ class ClusterStatus:
 
     @property
     def failure_tolerance(self) -> int:
-        """How many more voters can fail. Unresponsive and stuck voters count as failed already."""
+        """How many more voters can fail. Absent and stuck voters count as failed already."""
         healthy = [each.name for each in self._healthy_voters()]
         tolerance = max(0, len(healthy) - self._quorum_size())
         while (
@@ -183,7 +188,7 @@ class ClusterStatus:
         return [each for each in self.members if each.role == "voter"]
 
     def _healthy_voters(self) -> list[MemberStatus]:
-        return [each for each in self._voters() if not each.is_unresponsive and each.name not in self.stuck]
+        return [each for each in self._voters() if not each.is_absent and each.name not in self.stuck]
 
     def _quorum_size(self) -> int:
         return len(self._voters()) // 2 + 1

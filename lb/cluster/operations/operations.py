@@ -551,7 +551,7 @@ def _describe_unavailable_members(
     found = []
     if status.quorum:  # Without a quorum, `lb cluster status` gives fuller advice.
         found.append(format_diagnoses(diagnoses))
-        absent = [each for each in status.members if each.is_unresponsive and each.name not in diagnoses]
+        absent = [each for each in status.members if each.is_absent and each.name not in diagnoses]
         for role, is_stopped in product(("voter", "learner"), (False, True)):
             if names := [each.name for each in absent if (each.role, each.stopped) == (role, is_stopped)]:
                 state, remedy = ("stopped", "start") if is_stopped else ("unresponsive", "restart")
@@ -575,7 +575,7 @@ def _describe_unavailable_members(
 def _describe_tolerance(status: ClusterStatus, absent: Iterable[str], automatic: Container[str]) -> str:
     """Describe how many more voters can fail while the voters `absent` are unavailable."""
     more = f"only {status.failure_tolerance} more" if status.failure_tolerance else "no more"
-    learners = [each.name for each in status.members if each.role == "learner" and not each.is_unresponsive]
+    learners = [each.name for each in status.members if each.role == "learner" and not each.is_absent]
     has_spare = any(name in automatic and name not in status.stuck for name in learners)
     is_replaceable = has_spare and any(name in automatic for name in absent)
     until = " until a learner takes the vote, after about a minute" if is_replaceable else ""
