@@ -44,6 +44,14 @@ def test_valid_cluster_section(workdir: ConfigDir) -> None:
     assert LONG not in repr(cluster)
 
 
+def test_instance_missing_from_members_is_told_about_its_name(workdir: ConfigDir) -> None:
+    cluster = f'[cluster]\naddress = ":9901"\n{MEMBERS}secret = "{LONG}"\n'
+
+    (problem,) = workdir.errors(f'{SMALLEST}[instance]\nname = "web1"\n{cluster}')
+
+    assert problem.hint.startswith("set instance.name to this machine's name in members")
+
+
 def test_default_is_a_single_member_cluster(workdir: ConfigDir) -> None:
     assert workdir.load(SMALLEST).config.cluster is None
 

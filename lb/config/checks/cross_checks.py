@@ -225,7 +225,8 @@ def _check_cluster(config: Config, raw: Mapping[str, Any]) -> Iterator[ConfigErr
         yield ConfigErrorAtKey(
             ("cluster", "address"),
             f"other members cannot determine the address of {quote_value(name)}",
-            f"listen on a specific IP address, or add {quote_value(name)} to members",
+            f"set instance.name to this machine's name in members, add {quote_value(name)} to members,"
+            " or listen on a specific IP address",
         )
     has_auth = any(raw.get(key) for key in ("tls", "secret", "secret_file"))
     if not has_auth and not _is_loopback_only(cluster):
