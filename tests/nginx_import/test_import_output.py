@@ -184,6 +184,11 @@ def test_lost_directives_are_listed_by_line_without_their_values():
     assert "hunter2" not in result.text
 
 
+def test_a_lost_error_page_shows_the_form_of_its_replacement():
+    _, result = site_of(f"error_page 404 /404.html; location / {{ {APP} }}")
+    assert 'error_pages = { 404 = "FILE" }' in result.text
+
+
 def test_media_types_are_listed_only_where_a_location_sets_its_own():
     _, result = site_of("location /uploads/ {\n types { text/plain html; } }", "types { text/html html; }")
     assert [each.directive.line for each in result.remarks if each.directive.name == "types"] == [2]

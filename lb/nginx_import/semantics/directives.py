@@ -31,7 +31,9 @@ _NEEDLESS: Final = re.compile(
 # These decide nothing about who may get what, so they are only listed. The values are the reasons.
 _HARMLESS: Final = {
     r"(proxy|fastcgi|uwsgi)_(cache\w*|no_cache|ignore_headers)|slice": "to cache responses, set cache",
-    r"error_page|recursive_error_pages|\w+_intercept_errors": "for custom pages, set error_pages",
+    r"error_page|recursive_error_pages|\w+_intercept_errors": (
+        'for custom pages, set error_pages = { 404 = "FILE" }'
+    ),
     r"\w+_next_upstream\w*": "Accord has its own rules; see retries",
     r"(proxy|fastcgi|grpc)_connect_timeout|proxy_timeout": "see the upstream's timeouts",
     r"\w+_buffering": "Accord buffers only for FastCGI, unless you set buffer",
