@@ -6,8 +6,8 @@ Runs the regular expressions of the config with RE2, whose time is linear in the
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import lru_cache, partial
+from collections.abc import Sequence
+from functools import lru_cache
 from importlib import import_module
 from typing import Any, Final
 
@@ -25,9 +25,6 @@ _PREFILTERED_SOURCES_MAX: Final = 12
 _PREFILTERED_CHARS_MAX: Final = 3072  # The length of the text times the number of expressions.
 _CAPTURE_WORK: Final = 16  # Per byte, because RE2 needs a slower engine to find the groups.
 
-# Takes a text and the offsets between which to search. See `_public_spans` for the result.
-SpanFinder = Callable[[bytes, int, int], list[tuple[int, int]]]
-
 
 class Regex:
     """
@@ -39,30 +36,25 @@ class Regex:
         group_names: The number of each named group.
     """
 
-    __slots__ = ("_find_groups", "_find_match", "_overlap", "group_names", "groups", "source")
+    __slots__ = ("_captured_groups", "_capturing", "_overlap", "_plain", "group_names", "groups", "source")
 
     def __init__(self, source: str) -> None:
         matched, following = translate(source)
         self.source = source
-        capturing = compile_re2(f"{matched}({following})" if following else matched, captures=True)
-        captured_groups: int = capturing.groups
-        self._find_groups: SpanFinder = _span_finder(capturing)
-        self._find_match: SpanFinder = (
-            _span_finder(compile_re2(matched + following)) if captured_groups else self._find_groups
-        )
+        self._capturing: Any = compile_re2(f"{matched}({following})" if following else matched, captures=True)
+        self._plain: Any = compile_re2(matched + following) if self._capturing.groups else self._capturing
         self._overlap = overlap_work(matched)
-        self.groups: int = captured_groups - bool(following)
+        self._captured_groups: int = self._capturing.groups
+        self.groups: int = self._captured_groups - bool(following)
         self.group_names: dict[str, int] = {
-            name.decode(): number for name, number in capturing.groupindex.items()
+            name.decode(): number for name, number in self._capturing.groupindex.items()
         }
 
     def matches(self, text: str) -> bool:
         """Whether `text` contains a match. Raises ClientError if the request's budget is used up."""
         data = _encode(text)
         charge(4 * STEP_WORK + 2 * len(data) + self._overlap.for_text(data))
-        find = self._find_match
-        start, _ = find(data, 0, len(data))[0]
-        return start >= 0 or (_has_turkish_i(text) and self.matches(_plain_i(text)))
+        return self._plain.search(data) is not None or (_has_turkish_i(text) and self.matches(_plain_i(text)))
 
     def search(self, text: str) -> list[str] | None:
         """
@@ -73,12 +65,12 @@ class Regex:
         """
         data = _encode(text)
         charge(2 * STEP_WORK + len(data) + self._overlap.for_text(data))
-        find = self._find_groups
-        spans = find(data, 0, len(data))
-        if spans[0][0] < 0:
+        found = self._capturing.search(data)
+        if found is None:
             return None
         charge(2 * STEP_WORK + _CAPTURE_WORK * len(data))
-        parts: list[bytes] = [data[start:end] if start >= 0 else b"" for start, end in spans]
+        # The library's `groups` method asks RE2 for their number again, and takes twice as long.
+        parts: list[bytes] = [found[number] or b"" for number in range(self._captured_groups + 1)]
         if len(parts) > self.groups + 1:  # The last group is the text after the match; see `translate`.
             following = parts.pop()
             parts[0] = parts[0].removesuffix(following)
@@ -183,43 +175,6 @@ def compile_re2(source: str, *, captures: bool = False, within_lines: bool = Fal
     if regex.programsize > REGEX_SIZE_MAX:
         raise ValueError("pattern too large")
     return regex
-
-
-def _span_finder(regex: Any) -> SpanFinder:
-    """Return the fastest way to search with a result of `compile_re2`."""
-    if _can_bypass_wrapper():
-        return _direct_finder(regex)
-    return partial(_public_spans, regex)
-
-
-def _public_spans(regex: Any, data: bytes, start: int, end: int) -> list[tuple[int, int]]:
-    """Return the offsets of the first match and of its groups. They are -1 for those that did not match."""
-    found = regex.search(data, start, end)
-    count: int = regex.groups + 1
-    if found is None:
-        return [(-1, -1) for _ in range(count)]
-    return [found.span(number) for number in range(count)]
-
-
-def _direct_finder(regex: Any) -> SpanFinder:
-    """Return RE2's own search. The library's Python wrapper takes several times as long for a path."""
-    re2: Any = import_module("re2")
-    find: SpanFinder = partial(regex._regexp.Match, re2._Anchor.UNANCHORED)
-    return find
-
-
-@lru_cache(maxsize=1)
-def _can_bypass_wrapper() -> bool:
-    """Whether `_direct_finder` works with the installed library. It uses private names, which may change."""
-    regex = compile_re2("(b)|(c)", captures=True)
-    try:
-        find = _direct_finder(regex)
-        for data in (b"xbx", b"xcb", b"xxx"):
-            if find(data, 0, 3) != _public_spans(regex, data, 0, 3):
-                return False
-    except (AttributeError, TypeError):
-        return False
-    return True
 
 
 def overlap_work(source: str) -> OverlapWork:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import re
 import warnings
 
@@ -10,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.http.regex import Regex, RegexSet, _can_bypass_wrapper, compile_regex
+from lb.http.regex import RegexSet, compile_regex
 from lb.http.routes.route_tables import PATTERNS_PER_SET_MAX
 from lb.http.routes.routing import Router
 from lb.model import Listener, Route
@@ -132,33 +131,3 @@ def test_routes_are_found_in_several_sets_and_after_another_is_added() -> None:
     found = [router.find("web", "a", f"/{number}", "GET", lambda _: ()) for number in range(len(routes))]
 
     assert [each.route for each in found] == routes
-
-
-def test_the_installed_library_allows_the_direct_search() -> None:
-    assert _can_bypass_wrapper()
-
-
-def rename_private_anchor(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Imitate a version of the library that has other private names."""
-    re2 = importlib.import_module("re2")
-    anchor = re2._Anchor.UNANCHORED
-    monkeypatch.setattr(re2._Regexp, "search", lambda self, *args: next(self._match(anchor, *args), None))
-    monkeypatch.delattr(re2, "_Anchor")
-
-
-@pytest.mark.parametrize("is_direct", [True, False])
-def test_both_ways_to_search_give_the_same_results(is_direct: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    _can_bypass_wrapper.cache_clear()
-    try:
-        if not is_direct:
-            rename_private_anchor(monkeypatch)
-        regex, without_groups = Regex(r"/(é)?(\d*)x(?!y)"), Regex("^$")
-        assert _can_bypass_wrapper() == is_direct
-        assert regex.search("a/é12xz") == ["/é12x", "é", "12"]
-        assert regex.search("/x") == ["/x", "", ""]
-        assert regex.search("/1xy") is None
-        assert [regex.matches(each) for each in ("/x", "/xy", "")] == [True, False, False]
-        assert without_groups.search("") == [""]
-        assert without_groups.matches("")
-    finally:
-        _can_bypass_wrapper.cache_clear()
