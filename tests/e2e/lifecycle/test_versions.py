@@ -86,7 +86,9 @@ def test_files_are_stored_as_the_newest_release_stores_them(tmp_path: Path) -> N
         return sorted(value) if isinstance(value, dict) else type(value)
 
     def layout(directory: Path) -> dict[str, Any]:
-        found = {"backup": fields(json.loads((directory / "backup").read_text()))}
+        # Every release reads the feature level, which a backup omits while it is 1.
+        backup = {"feature_level": 1} | json.loads((directory / "backup").read_text())
+        found = {"backup": fields(backup)}
         for path in (directory / "data").glob("*.json"):
             content = json.loads(path.read_text())
             found[path.name] = (content["format"], fields(content["body"]))
