@@ -27,7 +27,7 @@ PATIENCE_S = WAIT_TIMEOUT_MS / 1000
 # A test that changes an upstream has one of its own, with the backends x, y and z.
 UPSTREAMS = (
     *("conflict", "undo", "twice", "timed", "shares", "replaced", "bad", "recovery"),
-    *("last", "added", "place", "removed", "main", "canary", "weighted", "lasting"),
+    *("last", "added", "place", "removed", "weighted", "lasting", "main", "canary"),
 )
 
 
