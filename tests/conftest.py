@@ -99,6 +99,7 @@ def pytest_configure() -> None:
     uvloop.new_event_loop().close()
     # A background job ignores SIGINT, and the programs that the tests interrupt would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)  # nohup has the same effect on SIGHUP.
 
 
 @pytest.hookimpl(wrapper=True)

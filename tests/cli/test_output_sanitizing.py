@@ -70,7 +70,7 @@ OTHERS = {
     *("demo", "run", "init", "completion", "version", "config schema", "config doc", "lock run"),
     *("plugin new", "plugin test", "top", "stop", "upgrade", "cluster migrate", "cluster cert"),
     *("cluster bootstrap", "cluster recover", "cluster bump-revision", "cluster replace-cookie-secret"),
-    *("cluster keepalived", "docker", "hash-password"),
+    *("cluster keepalived", "docker", "hash-password", "compare", "import nginx"),
 }
 
 
