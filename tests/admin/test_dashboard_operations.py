@@ -394,6 +394,8 @@ def test_failures_of_a_deploy_have_one_count(view: View, stage: Stage, tmp_path:
         return bool(stage.here.admin("/v1/deploys/bad").json()["stage"] == "rolled-back")
 
     until(is_rolled_back, "the rollback", PATIENCE_S)
+    # Sites with a drained backend are listed first, and the other tests leave enough to fill the table.
+    assert stage.here.admin("/v1/upstreams/bad/backends/z", "PATCH", body={"state": "draining"}).status < 300
     view.open()
 
     view.expect_text("#alarms", re.compile(rf"{broken.address} \((\d+) of its \1\b"))
