@@ -20,9 +20,9 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from common.proxy_configs import add_build_arguments, run_script
-from proxying.compare import comma_list, cpu_model, versions
-from proxying.edge import compare_builds, format_ratio, format_target, running_testbed
+from common.proxy_configs import run_script
+from proxying.compare import cpu_model, versions
+from proxying.edge import compare_builds, format_ratio, format_target, row_parser, running_testbed
 from proxying.edge_traffic.testbed import Samples
 from proxying.feature_rows.configs import start_backend
 
@@ -92,14 +92,11 @@ def table_header(arguments: argparse.Namespace, builds: list[str]) -> str:
 
 def parse_arguments() -> argparse.Namespace:
     """Read the command line."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").strip().splitlines()[0])
-    parser.add_argument("--rows", type=comma_list(tuple(ROWS)), default=list(ROWS), metavar="A,B")
-    parser.add_argument("--rounds", type=int, default=5)
+    parser = row_parser(__doc__ or "", ROWS, rounds=5)
     parser.add_argument("--backends", type=int, default=5000, help="backends in the rows *-backends")
     parser.add_argument("--sites", type=int, default=1000, help="sites in the rows *-sites")
     parser.add_argument("--routes", type=int, default=4000, help="routes in the row routes-of-one-site")
     parser.add_argument("--workers", type=int, default=16, help="workers in the row workers-memory")
-    add_build_arguments(parser)
     return parser.parse_args()
 
 

@@ -193,6 +193,15 @@ def running_testbed(arguments: argparse.Namespace) -> Iterator[tuple[Testbed, co
         yield Testbed(Path(directory), selected_builds(arguments), stack), stack
 
 
+def row_parser(description: str, rows: Mapping[str, object], rounds: int) -> argparse.ArgumentParser:
+    """Return a parser with the options that select a script's rows, rounds and builds."""
+    parser = argparse.ArgumentParser(description=description.strip().partition("\n")[0])
+    parser.add_argument("--rows", type=comma_list(tuple(rows)), default=list(rows), metavar="A,B")
+    parser.add_argument("--rounds", type=int, default=rounds)
+    add_build_arguments(parser)
+    return parser
+
+
 def print_rows(
     description: str,
     rows: Mapping[str, AnyRow],
@@ -215,11 +224,7 @@ def print_rows(
         protocols: What the clients speak, for the table's header.
         rounds: The default number of rounds.
     """
-    parser = argparse.ArgumentParser(description=description.strip().partition("\n")[0])
-    parser.add_argument("--rows", type=comma_list(tuple(rows)), default=list(rows), metavar="A,B")
-    parser.add_argument("--rounds", type=int, default=rounds)
-    add_build_arguments(parser)
-    arguments = parser.parse_args()
+    arguments = row_parser(description, rows, rounds).parse_args()
     with running_testbed(arguments) as (testbed, stack):
         port, builds = start_backend(testbed.directory, stack), list(testbed.builds)
         notes = f"{protocols}, access logs on. Medians of {arguments.rounds} rounds, with quartiles."

@@ -9,7 +9,6 @@ The fixtures are those of `edge.py`, and the clients use TLS and HTTP/1.1. bench
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import itertools
 import random
@@ -22,11 +21,10 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from common.proxy_configs import BenchError, add_build_arguments, run_script
+from common.proxy_configs import BenchError, run_script
 from common.raw_client import field_of
 
-from proxying.compare import comma_list
-from proxying.edge import format_peer_row, running_testbed, table_header
+from proxying.edge import format_peer_row, row_parser, running_testbed, table_header
 from proxying.edge_traffic.testbed import PEERS, PROXY_CORE, Samples, Server, Testbed
 from proxying.feature_rows.client import connect, read_response, send_request, wait_until_ready
 from proxying.feature_rows.configs import ConfigWriter, Site, start_backend
@@ -126,10 +124,7 @@ def running_proxies(testbed: Testbed, backend: int, rows: list[str]) -> Iterator
 
 def main() -> int:
     """Run the benchmark, and print each row when it is complete."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").strip().splitlines()[0])
-    parser.add_argument("--rows", type=comma_list(tuple(ROWS)), default=list(ROWS), metavar="A,B")
-    parser.add_argument("--rounds", type=int, default=9)
-    add_build_arguments(parser)
+    parser = row_parser(__doc__ or "", ROWS, rounds=9)
     arguments = parser.parse_args()
     with running_testbed(arguments) as (testbed, stack):
         backend, builds = start_backend(testbed.directory, stack), list(testbed.builds)

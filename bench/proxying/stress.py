@@ -21,10 +21,9 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from common.proxy_configs import add_build_arguments, run_script
+from common.proxy_configs import run_script
 
-from proxying.compare import comma_list
-from proxying.edge import compare_builds, running_testbed, table_header
+from proxying.edge import compare_builds, row_parser, running_testbed, table_header
 from proxying.edge_traffic.testbed import PEERS, Samples
 from proxying.stress_rows import cost
 from proxying.stress_rows.heavy_client import HEAVY_CLIENTS, measure_light_clients
@@ -102,14 +101,11 @@ def format_row(name: str, samples: Samples, builds: list[str]) -> str:
 
 def parse_arguments() -> argparse.Namespace:
     """Read the command line."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").strip().splitlines()[0])
-    parser.add_argument("--rows", type=comma_list(tuple(ROWS)), default=list(ROWS), metavar="A,B")
-    parser.add_argument("--rounds", type=int, default=7)
+    parser = row_parser(__doc__ or "", ROWS, rounds=7)
     parser.add_argument("--size", type=int, default=2000, help="backends or upstreams in the large configs")
     parser.add_argument("--seconds", type=float, default=16, help="duration of the overload and health rows")
     parser.add_argument("--cpu-share", type=float, default=0.1, help="an overloaded proxy's share of a core")
     parser.add_argument("--repeat", type=int, default=1, help="runs of each overload and heavy row")
-    add_build_arguments(parser)
     return parser.parse_args()
 
 
