@@ -8,6 +8,7 @@ from typing import Final
 from lb.fastcgi.records import encode_variable
 from lb.http.files.script_call import ScriptCall
 from lb.http.message import PROTOCOLS, memoise_by_name
+from lb.support.memo import memoise
 
 # WordPress offers clean permalinks only on a server whose name it knows.
 SERVER_SOFTWARE: Final = b"Accord (like nginx)"
@@ -125,9 +126,7 @@ def _origin_variables(scheme: bytes, host: bytes) -> Variables:
     if is_secure:
         set_variable(variables, b"HTTPS", b"on")
     if len(key) <= CACHED_BYTES_MAX:
-        if len(_origin_memo) >= ORIGINS_CACHED_MAX:
-            _origin_memo.clear()
-        _origin_memo[key] = variables
+        memoise(_origin_memo, key, variables, ORIGINS_CACHED_MAX)
     return variables
 
 
@@ -153,9 +152,7 @@ def _parse_line(line: bytes) -> _HeaderLine:
     header = _header_memo.get(name) or memoise_by_name(_header_memo, name, _HeaderName(name))
     parsed = _HeaderLine(header.variable, value.strip(b" \t"))
     if header.is_shared and len(line) <= CACHED_BYTES_MAX:
-        if len(_line_memo) >= LINES_CACHED_MAX:
-            _line_memo.clear()
-        _line_memo[line] = parsed
+        memoise(_line_memo, line, parsed, LINES_CACHED_MAX)
     return parsed
 
 

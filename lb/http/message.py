@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from lb.http.header_lists import find_cookie
 from lb.http.work_budget import WorkBudget
+from lb.support.memo import memoise
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
@@ -32,9 +33,7 @@ T = TypeVar("T")
 def memoise_by_name(memo: dict[NameT, T], name: NameT, value: T) -> T:
     """Store `value` under a header name, and return it. Clients choose the names, so `memo` is bounded."""
     if len(name) <= NAME_CACHED_BYTES_MAX:
-        if len(memo) >= NAMES_CACHED_MAX:
-            memo.clear()
-        memo[name] = value
+        memoise(memo, name, value, NAMES_CACHED_MAX)
     return value
 
 

@@ -237,6 +237,13 @@ def _merge_slashes(path: str) -> str:
     return path
 
 
+def collapse_leading_slashes(path: str) -> str:
+    r"""Return a path with one leading slash. Browsers and some servers read //x and /\x as the host x."""
+    if path.startswith("//") or path.startswith("/\\"):  # noqa: PIE810  # This is faster when compiled.
+        return "/" + path.lstrip("/\\")
+    return path
+
+
 def percent_decode(text: str) -> bytes:
     """
     Return `text` in UTF-8 with its escapes decoded. A malformed escape becomes `?`.

@@ -14,6 +14,7 @@ from lb.http.headers import header_pairs
 from lb.http.local_reply import finish_message, has_body, render_head, reply_body
 from lb.http.message import ResponseHead, head_from_pairs
 from lb.http.reply import Reply, make_reply
+from lb.support.memo import memoise
 
 PREPARED_REPLIES_MAX: Final = 64
 PREPARED_BODY_BYTES_MAX: Final = 32 * 1024
@@ -113,9 +114,7 @@ class PreparedReplies:
         if prepared is None:
             prepared = PreparedReply(reply)
             if len(prepared.body) <= PREPARED_BODY_BYTES_MAX:
-                if len(self._by_id) >= PREPARED_REPLIES_MAX:
-                    self._by_id.clear()
-                self._by_id[key] = prepared
+                memoise(self._by_id, key, prepared, PREPARED_REPLIES_MAX)
         return prepared
 
     def clear(self) -> None:

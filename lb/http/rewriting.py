@@ -15,7 +15,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from lb.http.paths import may_start_with, normalise_aggressively, normalise_path
+from lb.http.paths import collapse_leading_slashes, may_start_with, normalise_aggressively, normalise_path
 from lb.http.regex import Regex, compile_regex
 from lb.http.routes.pattern_prefixes import common_start
 from lb.model import PluginUse
@@ -142,8 +142,7 @@ def is_below(path: str, prefix: str) -> bool:
 
 
 def _target(path: str, query: str) -> str:
-    if path.startswith("//") or path.startswith("/\\"):  # noqa: PIE810  # This is faster when compiled.
-        path = "/" + path.lstrip("/\\")  # Some servers read //x and /\x as a host.
+    path = collapse_leading_slashes(path)
     return f"{path}?{query}" if query else path
 
 

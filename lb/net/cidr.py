@@ -8,6 +8,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_net
 from typing import Final
 
 from lb.net.ip import UNIX, client_network, parse_client_ip, unmap_ipv4_network
+from lb.support.memo import memoise
 from lb.support.mypyc import mypyc_attr
 
 CLIENTS_CACHED_MAX: Final = 4096  # Memoised lookups per set.
@@ -45,9 +46,7 @@ class Networks:
         """Return whether a client's address is in one of the networks."""
         known = self._memo.get(client)
         if known is None:
-            if len(self._memo) >= CLIENTS_CACHED_MAX:
-                self._memo.clear()
-            known = self._memo[client] = self._match_client(client)
+            known = memoise(self._memo, client, self._match_client(client), CLIENTS_CACHED_MAX)
         return known
 
     def _match_client(self, client: str) -> bool:

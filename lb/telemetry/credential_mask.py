@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from typing import Final
 from urllib.parse import unquote_plus
 
+from lb.support.memo import memoise
 from lb.support.secret_names import CREDENTIAL_PARAMETER_PART, is_credential_parameter
 
 REDACTED: Final = b"***"
@@ -67,9 +68,8 @@ class CredentialMask:
         key = text if len(text) <= NAME_BYTES_MAX else text[-NAME_BYTES_MAX:]
         verdict = self._verdicts.get(key)
         if verdict is None:
-            if len(self._verdicts) >= NAMES_CACHED_MAX:
-                self._verdicts.clear()
-            verdict = self._verdicts[key] = self._judge(key.decode(errors="replace"))
+            verdict = self._judge(key.decode(errors="replace"))
+            memoise(self._verdicts, key, verdict, NAMES_CACHED_MAX)
         return verdict
 
     def _judge(self, text: str) -> bool:

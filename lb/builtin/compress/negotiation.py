@@ -7,6 +7,7 @@ from typing import Final, TypeVar
 
 from lb.http.header_lists import LIST_ITEMS_MAX
 from lb.http.headers import Headers
+from lb.support.memo import memoise
 
 CACHE_SIZE: Final = 512  # Memoised Accept-Encoding and Content-Type values.
 CACHE_KEY_CHARS_MAX: Final = 256
@@ -55,9 +56,7 @@ class Negotiator:
 
 def _memoise(cache: dict[str, T], key: str, value: T) -> T:
     if len(key) <= CACHE_KEY_CHARS_MAX:
-        if len(cache) >= CACHE_SIZE:
-            cache.clear()
-        cache[key] = value
+        memoise(cache, key, value, CACHE_SIZE)
     return value
 
 

@@ -9,6 +9,7 @@ from lb.http.headers import HeaderChanges
 from lb.http.reply import Reply
 from lb.plugin.message_state import RequestState, ResponseState, headers_of_request, headers_of_response
 from lb.plugin.replies import checked_reply
+from lb.support.memo import memoise
 
 ORIGINS_CACHED_MAX: Final = 1024  # Memoised origin checks.
 ORIGIN_LENGTH_MAX: Final = 512
@@ -50,10 +51,8 @@ class Origins:
             return False
         verdict = self._verdicts.get(origin)
         if verdict is None:
-            if len(self._verdicts) >= ORIGINS_CACHED_MAX:
-                self._verdicts.clear()
             verdict = self._matches(origin.lower())
-            self._verdicts[origin] = verdict
+            memoise(self._verdicts, origin, verdict, ORIGINS_CACHED_MAX)
         return verdict
 
     def _matches(self, origin: str) -> bool:
@@ -111,9 +110,7 @@ class CorsHooks:
         fields.append(("Access-Control-Max-Age", self._max_age))
         reply = checked_reply(204, fields, None, "")
         if len(allowed_headers) <= PREFLIGHT_CACHED_CHARS_MAX:
-            if len(self._preflights) >= PREFLIGHTS_CACHED_MAX:
-                self._preflights.clear()
-            self._preflights[allowed_headers] = reply
+            memoise(self._preflights, allowed_headers, reply, PREFLIGHTS_CACHED_MAX)
         return reply
 
     def on_response(self, req: RequestState, res: ResponseState) -> None:

@@ -11,6 +11,7 @@ from lb.http.routes.match_values import Values
 from lb.http.routes.value_patterns import ValuePattern
 from lb.http.work_budget import SHORT_PATH_CHARS_MAX
 from lb.plugin.message_state import RequestState, headers_of_request
+from lb.support.memo import memoise
 
 VERDICTS_MAX: Final = 1024  # Memoised values of one header. Most requests repeat a few User-Agents.
 
@@ -40,9 +41,7 @@ class HeaderRule:
                 return self._search(lines)
         verdict = self._verdicts.get(lines)
         if verdict is None:
-            if len(self._verdicts) >= VERDICTS_MAX:
-                self._verdicts.clear()
-            verdict = self._verdicts[lines] = self._search(lines)
+            verdict = memoise(self._verdicts, lines, self._search(lines), VERDICTS_MAX)
         return verdict
 
     def _search(self, lines: str) -> bool:

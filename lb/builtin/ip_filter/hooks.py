@@ -8,6 +8,7 @@ from typing import Final
 from lb.http.reply import Reply
 from lb.plugin.api import Request
 from lb.plugin.message_state import RequestState, relayed_clients_of
+from lb.support.memo import memoise
 
 DECISIONS_MAX: Final = 8192  # Memoised decisions.
 
@@ -72,9 +73,7 @@ class AddressGate:
         client = req._origin.client_info.address
         allowed = self._decisions.get(client)
         if allowed is None:
-            if len(self._decisions) >= DECISIONS_MAX:
-                self._decisions.clear()
             is_allowed = self._is_allowed
             allowed = is_allowed(client)
-            self._decisions[client] = allowed
+            memoise(self._decisions, client, allowed, DECISIONS_MAX)
         return allowed

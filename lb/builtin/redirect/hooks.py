@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from lb.http.paths import collapse_leading_slashes
 from lb.http.regex import Regex, compile_regex
 from lb.http.reply import Reply, make_reply
 from lb.http.routes.pattern_prefixes import common_start
@@ -67,7 +68,7 @@ class Redirector:
             return _NO_HOST
         location = (self._with_port if port else self._without_port).expand(req, host, port, found)
         if self._is_path:
-            location = _collapse_leading_slashes(location)
+            location = collapse_leading_slashes(location)  # This prevents an open redirect.
         if _UNSAFE_CHAR.search(location) is not None:
             location = _UNSAFE_CHAR.sub(_percent_encode, location)
         return make_reply(self._status, "ok", "", (("Location", location),), "")
@@ -89,22 +90,12 @@ def _search_both(req: RequestState, pattern: Regex, plain: str) -> list[str] | N
 def _value_of(placeholder: str, req: RequestState, host: str, port: str) -> str:
     if placeholder == "{path}":
         target = (req.new_target or req._head.target).decode("latin-1")
-        return _collapse_leading_slashes(target.partition("?")[0])
+        return collapse_leading_slashes(target.partition("?")[0])
     if placeholder == "{query}":
         return query_of(req)
     if placeholder == "{scheme}":
         return req.scheme
     return host if placeholder == "{host}" else port
-
-
-def _collapse_leading_slashes(path: str) -> str:
-    r"""
-    Collapse leading slashes and backslashes into one slash, to prevent an open redirect.
-
-    Browsers read both //evil.example and /\evil.example as URLs on another host.
-    """
-    rest = path.lstrip("/\\")
-    return path if len(rest) == len(path) else "/" + rest
 
 
 def _split_port(host: str) -> tuple[str, str]:

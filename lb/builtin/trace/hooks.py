@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from lb.http.headers import Headers
 from lb.plugin.message_state import RequestState, headers_of_request
+from lb.support.memo import memoise
 from lb.support.wall_clock import wall_time
 
 if TYPE_CHECKING:
@@ -161,9 +162,7 @@ class SpanRecorder:
 
     def _memoise(self, key: object, description: str) -> str:
         if len(description) <= DESCRIPTION_CHARS_MAX:
-            if len(self._descriptions) >= DESCRIPTIONS_MAX:
-                self._descriptions.clear()
-            self._descriptions[key] = description
+            memoise(self._descriptions, key, description, DESCRIPTIONS_MAX)
         return description
 
     def _parse_traceparent(self, headers: Headers) -> re.Match[str] | None:

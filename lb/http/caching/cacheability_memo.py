@@ -22,6 +22,7 @@ from lb.http.caching.cache_policy import (
 from lb.http.caching.no_cache_reason import NoCacheReason
 from lb.http.long_lived import EVENT_STREAM_HEADERS
 from lb.http.message import header_values, memoise_by_name
+from lb.support.memo import memoise
 
 REASONS_MAX: Final = 64  # Per route.
 LIFETIMES_MAX: Final = 64  # Per route.
@@ -93,9 +94,7 @@ class CacheabilityMemo:
             return
         if header_values(lines, b"expires") and unconditional_no_store_reason(status, lines) is None:
             return
-        if len(self._reasons) >= REASONS_MAX:
-            self._reasons.clear()
-        self._reasons[signature] = reason
+        memoise(self._reasons, signature, reason, REASONS_MAX)
 
     def freshness(self, signature: bytes) -> Freshness | None:
         """Return the freshness of responses with this signature, if they are known to be cacheable."""
@@ -104,9 +103,7 @@ class CacheabilityMemo:
     def remember_freshness(self, signature: bytes, freshness: Freshness, lines: bytes) -> None:
         """Remember that a response was cacheable, unless its lifetime may depend on Date or the time."""
         if 0 < len(signature) <= SIGNATURE_BYTES_MAX and has_fixed_lifetime(lines):
-            if len(self._lifetimes) >= LIFETIMES_MAX:
-                self._lifetimes.clear()
-            self._lifetimes[signature] = freshness
+            memoise(self._lifetimes, signature, freshness, LIFETIMES_MAX)
 
     def _find_header(self, name: bytes) -> _Header:
         header = self._headers.get(name)

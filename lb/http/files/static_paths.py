@@ -18,6 +18,7 @@ from lb.errors import ClientError
 from lb.http.header_lists import split_list_header
 from lb.http.paths import normalise_path, percent_decode
 from lb.http.routes.route_patterns import normalise_path_pattern
+from lb.support.memo import memoise
 
 INDEX: Final = "index.html"
 HTML_SUFFIX: Final = ".html"  # Many sites omit this extension from their URLs.
@@ -280,13 +281,10 @@ def accepted_precompressed_encodings(values: list[bytes]) -> tuple[str, ...]:
     header = b",".join(values)
     accepted = _encodings_memo.get(header)
     if accepted is None:
-        if len(_encodings_memo) >= ENCODINGS_CACHED_MAX:
-            _encodings_memo.clear()
         items = [item.removeprefix(b"x-").partition(b";") for item in split_list_header(values)]
         weights = {name.rstrip(b" \t"): weight for name, _, weight in reversed(items)}
-        accepted = _encodings_memo[header] = tuple(
-            name for name, _ in CODINGS if _accepts_encoding(weights, name)
-        )
+        accepted = tuple(name for name, _ in CODINGS if _accepts_encoding(weights, name))
+        memoise(_encodings_memo, header, accepted, ENCODINGS_CACHED_MAX)
     return accepted
 
 

@@ -33,6 +33,7 @@ from struct import Struct
 from typing import TYPE_CHECKING, Final
 
 from lb.support.linux import create_memfd, seal_memfd
+from lb.support.memo import memoise
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
@@ -191,9 +192,8 @@ class SharedTable:
 
     def _cache_slot(self, key: bytes, tag: float, offset: int) -> None:
         if len(key) <= CACHED_KEY_BYTES_MAX:
-            if len(self._slot_cache) >= CACHED_KEYS_MAX:
-                self._slot_cache.clear()
-            self._slot_cache[key] = _CachedSlot(tag, slice(offset, offset + _SLOT_BYTES))
+            slot = _CachedSlot(tag, slice(offset, offset + _SLOT_BYTES))
+            memoise(self._slot_cache, key, slot, CACHED_KEYS_MAX)
 
 
 def _read_56_bits(data: bytes, start: int) -> int:

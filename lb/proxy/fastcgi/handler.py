@@ -32,6 +32,7 @@ from lb.proxy.static.entries import CachedFile, LookupResult
 from lb.proxy.static.file_cache import ENTRIES_MAX, FileCache
 from lb.proxy.static.handler import TARGET_CACHED_MAX, StaticHandler, StaticHook, needs_body
 from lb.proxy.static.responses import BUSY, NOT_FOUND, error_reply
+from lb.support.memo import memoise
 
 _ALLOWED: Final = Verdict()
 
@@ -182,10 +183,8 @@ class ScriptHandler:
 
         def on_done(result: _Lookup | OSError) -> None:
             if isinstance(result, _Lookup) and len(key[1]) <= TARGET_CACHED_MAX:
-                if len(self._lookups) >= ENTRIES_MAX:
-                    self._lookups.clear()
                 shared = self._finder.first_directory(key[1]) if result.is_missing else ""
-                self._lookups[key[0], shared or key[1]] = result
+                memoise(self._lookups, (key[0], shared or key[1]), result, ENTRIES_MAX)
             if is_paused and exchange.awaiting_response:
                 exchange.resume_request()
             if not exchange.awaiting_response:
@@ -268,9 +267,8 @@ class ScriptHandler:
                 request.is_query_rewritten = True
                 verdict = guards.check_script(request, sent, script, rewritten)
         if not values.was_queried and len(path) + len(rewritten) + len(host or b"") <= 2 * TARGET_CACHED_MAX:
-            if len(self._verdicts) >= (ENTRIES_MAX if self._cache is None else self._cache.memo_limit):
-                self._verdicts.clear()
-            self._verdicts[key] = verdict
+            entries_max = ENTRIES_MAX if self._cache is None else self._cache.memo_limit
+            memoise(self._verdicts, key, verdict, entries_max)
         return verdict
 
 

@@ -16,6 +16,7 @@ from lb.model import DENIED, PluginUse
 from lb.proxy.interfaces.filters import FilterExchange
 from lb.proxy.interfaces.routing_values import values_of
 from lb.support.log_throttle import LogThrottle
+from lb.support.memo import memoise
 
 log = logging.getLogger(__name__)
 
@@ -69,9 +70,7 @@ class RewriteCheck:
             )
         size = len(url) + len(path) + len(host or b"") + len(method)
         if not values.was_queried and size <= VERDICT_KEY_BYTES_MAX:
-            if len(self._verdicts) >= VERDICTS_MAX:
-                self._verdicts.clear()
-            self._verdicts[key] = verdict
+            memoise(self._verdicts, key, verdict, VERDICTS_MAX)
         return verdict
 
 

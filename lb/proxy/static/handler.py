@@ -44,6 +44,7 @@ from lb.proxy.static.responses import (
     send_file_response,
     sends_content,
 )
+from lb.support.memo import memoise
 
 _ALLOW: Final = (("Allow", "GET, HEAD"),)
 TARGET_CACHED_MAX: Final = 256  # longest request target that is cached, in bytes
@@ -99,9 +100,7 @@ class StaticHandler:
                 self._cache.log_dotfile_hint(name)
                 return self._handle_missing(exchange, name)
             if len(key) <= TARGET_CACHED_MAX:
-                if len(self._names) >= self._cache.memo_limit:
-                    self._names.clear()
-                self._names[key] = name
+                memoise(self._names, key, name, self._cache.memo_limit)
         return self._serve_file(exchange, target, name, fallback=False)
 
     def _can_proxy(self, exchange: FilterExchange) -> bool:
@@ -252,9 +251,7 @@ class StaticHandler:
         except ClientError as error:
             return Reply(error.status, "client_error", error.message)
         if not headers.was_queried and len(path) + len(host or b"") <= TARGET_CACHED_MAX:
-            if len(self._allowed) >= self._cache.memo_limit:
-                self._allowed.clear()
-            self._allowed[key] = refusal is None
+            memoise(self._allowed, key, refusal is None, self._cache.memo_limit)
         if refusal is None:
             return None
         log_refusal(refusal)
