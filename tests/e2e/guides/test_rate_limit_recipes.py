@@ -35,7 +35,9 @@ def login(password: str) -> dict[str, str]:
 
 
 def start_with_password(daemon: Make, settings: str, rounds: int = 4, workers: int = 1) -> Daemon:
-    one = daemon(f"{SITE}{settings}\n{PASSWORD_PLUGINS}", workers=workers)
+    # At the default rate, a slow machine would earn another guess during the test.
+    plugins = PASSWORD_PLUGINS.replace('"login_limit"', '{ use = "login_limit", rate = "1/h" }')
+    one = daemon(f"{SITE}{settings}\n{plugins}", workers=workers)
     hashed = bcrypt.hashpw(b"right", bcrypt.gensalt(rounds)).decode()
     (one.path.parent / "private.htpasswd").write_text(f"alice:{hashed}\n")
     return one.start()
@@ -239,7 +241,7 @@ def test_browser_pays_only_for_wrong_passwords_and_learns_when_to_try_again(
         assert [visit(f"guess {number}")[0] for number in range(4)] == [401] * 4
         status, text, _ = visit("right")
         assert status == 429
-        assert re.search(r"too many wrong passwords from your address; try again in \d+ second", text)
+        assert re.search(r"too many wrong passwords from your address; try again in \d+ minutes", text)
         lb(one, "client", "unblock", "127.0.0.1")
         assert visit("right")[0] == 200
 
