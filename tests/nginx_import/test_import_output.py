@@ -194,6 +194,22 @@ def test_media_types_are_listed_only_where_a_location_sets_its_own():
     assert [each.directive.line for each in result.remarks if each.directive.name == "types"] == [2]
 
 
+@pytest.mark.parametrize(
+    ("body", "lines"),
+    [
+        ("", []),
+        ("default_type text/html;", [1]),
+        ("location /notes/ {\n default_type text/plain; }", [2]),
+        ("location = /feed {\n default_type application/xml; }", [2]),
+        ("location = /.well-known/apple-app-site-association { default_type application/json; }", []),
+        (f"default_type text/html; location / {{ {APP} }}", []),
+    ],
+)
+def test_a_default_type_is_listed_where_files_lose_it(body, lines):
+    _, result = site_of(body, "default_type application/octet-stream;")
+    assert [each.directive.line for each in result.remarks if each.directive.name == "default_type"] == lines
+
+
 def test_a_password_in_the_url_of_a_backend_is_not_printed():
     site, result = site_of("location / { proxy_pass http://ann:hunter2@127.0.0.1:8000; }")
     assert statuses(site) == {"/": 503}

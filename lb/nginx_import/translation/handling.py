@@ -17,6 +17,7 @@ from lb.nginx_import.translation.directories import find_mount, translate_fastcg
 from lb.nginx_import.translation.drafts import Handling, Table
 from lb.nginx_import.translation.fallbacks import FileSearch, file_search
 from lb.nginx_import.translation.headers import cache_control, headers_plugin, request_rules, seconds_of
+from lb.nginx_import.translation.media_types import report_type_of_files, type_of_fixed_body
 from lb.nginx_import.translation.proxying import translate_proxy
 from lb.nginx_import.translation.templates import redirect_plugin, rewrite_plugin, table_redirects
 
@@ -54,7 +55,6 @@ class HandlingTranslator:
         respond: Table = {"status": answer.status}
         handling = Handling({"respond": respond}, rule=answer.directive)
         text = literal(answer.text)
-        replaced: Table = {}
         if answer.status in REDIRECT_STATUSES:
             respond["location"] = (
                 text.removesuffix("?") if text else literal(split_query(answer.text)[0]) or "/"
@@ -67,10 +67,11 @@ class HandlingTranslator:
             self._report.changed(answer.directive, "the response has no body, because it has a variable")
         elif text and answer.status not in (204, 304, 444):
             respond["body"] = text
-            for each in state.location.find("default_type") if state.location.name == "location" else ():
-                replaced = {"Content-Type": each.args[0]}
         if answer.status != 444:
-            handling.decorations = headers_plugin(state, self._report, {}, replaced)
+            media_type = type_of_fixed_body(state) if "body" in respond else ""
+            replaced = {"Content-Type": media_type} if media_type else {}
+            only_errors = bool(media_type) and answer.status >= 400
+            handling.decorations = headers_plugin(state, self._report, {}, replaced, only_errors=only_errors)
         if (
             answer.status == 404
             and answer.directive.find("internal")
@@ -165,6 +166,7 @@ class HandlingTranslator:
                 return self._without_files(state, search, handling, other)
             page = rewrite_plugin(search.directive, (search.fallback,), state.variables, 0)
             handling.rewrites, search = [page], FileSearch(search.directive, has_index=False)
+        report_type_of_files(state, self._report)
         handling.settings["files"] = mount.directory
         handling.settings["cache_control"] = cache_control(state, self._report) or None
         handling.rewrites += mount.rewrites

@@ -86,11 +86,22 @@ def request_rules(state: Processing, report: ImportReport, directive_name: str) 
     return rules
 
 
-def headers_plugin(state: Processing, report: ImportReport, request: Table, replaced: Table) -> list[Table]:
-    """Return the `headers` plugin, if one is needed. `replaced` has response headers to set."""
+def headers_plugin(
+    state: Processing, report: ImportReport, request: Table, replaced: Table, *, only_errors: bool = False
+) -> list[Table]:
+    """
+    Return the `headers` plugin, if one is needed.
+
+    Args:
+        replaced: The response headers to set.
+        only_errors: Whether every response is an error of Accord's own, and must get `replaced`.
+    """
     added: dict[str, str] = {}
-    for_errors = False
+    for_errors = only_errors
     for header in report.take(state.scope, "add_header"):
+        is_always = header.args[2:] == ("always",)
+        if only_errors and not is_always:
+            continue
         name = next((each for each in added if each.lower() == header.args[0].lower()), header.args[0])
         if name.lower() in _FRAMING:
             report.changed(header, "Accord sets this header itself, where it applies")
@@ -102,7 +113,7 @@ def headers_plugin(state: Processing, report: ImportReport, request: Table, repl
                 report.lost(header, "the headers plugin adds only one cookie")
                 continue
             added[name] = f"{added[name]}, {value}" if name in added else value
-            for_errors |= header.args[2:] == ("always",)
+            for_errors |= is_always
     hidden = [
         each.args[0]
         for name in ("proxy_hide_header", "fastcgi_hide_header", "grpc_hide_header")

@@ -59,6 +59,14 @@ CLIENTS = [
 ]
 
 
+def real_nginx(directory, port, servers):
+    temporary = "".join(f"{kind}_temp_path {directory}/{kind};" for kind in TEMPORARY)
+    (config := directory / "nginx.conf").write_text(f"""
+        daemon off; master_process off; pid {directory}/nginx.pid; error_log stderr; events {{ }}
+        http {{ access_log off; {temporary} {servers} }}""")
+    return serving(Server([program("nginx"), "-c", str(config), "-e", "stderr"], port, directory))
+
+
 def answer(port, method, path, headers):
     response = ask(port, path, method, fields=headers)
     location = response.headers.get("Location") or response.headers.get("location") or ""
@@ -74,13 +82,7 @@ def test_an_imported_config_answers_as_nginx_does(tmp_path, daemon):
     (tmp_path / "users").write_bytes(b"ann:" + bcrypt.hashpw(b"pw", bcrypt.gensalt(4)) + b"\n")
     server = SERVER.replace("FILES", f"{tmp_path}/files").replace("USERS", f"{tmp_path}/users")
     server = server.replace("ECHO", f"127.0.0.1:{echo}")
-    temporary = "".join(f"{kind}_temp_path {tmp_path}/{kind};" for kind in TEMPORARY)
-    (tmp_path / "nginx.conf").write_text(f"""
-        daemon off; master_process off; pid {tmp_path}/nginx.pid; error_log stderr; events {{ }}
-        http {{
-            access_log off; {temporary} {server.replace("PORT", str(old))}
-            server {{ listen 127.0.0.1:{echo}; return 200 "$request_method $request_uri"; }}
-        }}""")
+    echo_server = f'server {{ listen 127.0.0.1:{echo}; return 200 "$request_method $request_uri"; }}'
     result = import_config(parse_config(server.replace("PORT", str(new)), "site.conf"))
     assert not result.closes_routes, result.text
     assert len(tomllib.loads(result.text)["site"]) == 1
@@ -92,11 +94,43 @@ def test_an_imported_config_answers_as_nginx_does(tmp_path, daemon):
         if (method, path) != ("POST", "/public/a.txt")  # Accord passes this to the application, on purpose.
     ]
 
-    with serving(Server([program("nginx"), "-c", f"{tmp_path}/nginx.conf", "-e", "stderr"], old, tmp_path)):
+    with real_nginx(tmp_path, old, server.replace("PORT", str(old)) + echo_server):
         answers = [(each, answer(old, *each), answer(new, *each)) for each in requests]
 
     assert [each for each in answers if each[1] != each[2]] == []
     assert {before[0] for _, before, _ in answers} == {200, 301, 401, 403, 404, 405}
+
+
+FIXED_BODIES = """
+types { text/plain txt; application/json json; text/html html; }
+server {
+    listen 127.0.0.1:PORT;
+    default_type application/xml;
+    add_header X-Usual 1;
+    add_header X-Always 1 always;
+    location / { return 404 '<missing/>'; }
+    location = /status { return 200 '<up/>'; }
+    location = /robots.txt { return 200 'User-agent: *'; }
+    location = /version.json { return 200 '{}'; }
+    location /api/ { default_type application/json; location /api/v1/ { return 410 '{}'; } }
+    location = /page { default_type text/html; return 200 '<p>$scheme'; }
+}
+"""
+
+
+@pytest.mark.needs("nginx")
+def test_fixed_responses_keep_their_media_types(tmp_path, daemon):
+    def described(port, path):
+        headers = ask(port, path).headers
+        return path, headers["Content-Type"].partition(";")[0], "X-Usual" in headers, "X-Always" in headers
+
+    old, new = free_ports(2)
+    paths = ["/other", "/status", "/robots.txt", "/version.json", "/api/v1/a", "/page"]
+    result = import_config(parse_config(FIXED_BODIES.replace("PORT", str(new)), "site.conf"))
+    daemon(result.text, workers=1).start()
+
+    with real_nginx(tmp_path, old, FIXED_BODIES.replace("PORT", str(old))):
+        assert [described(new, each) for each in paths] == [described(old, each) for each in paths]
 
 
 DETOURS = r"""
