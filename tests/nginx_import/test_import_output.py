@@ -202,10 +202,12 @@ def test_media_types_are_listed_only_where_a_location_sets_its_own():
         ("location /notes/ {\n default_type text/plain; }", [2]),
         ("location = /feed {\n default_type application/xml; }", [2]),
         ("location = /.well-known/apple-app-site-association { default_type application/json; }", []),
+        ("location ^~ /.well-known/acme-challenge/ { default_type text/plain; }", []),
+        ('default_type "a/{host}"; location / { return 200 up; }', [1]),
         (f"default_type text/html; location / {{ {APP} }}", []),
     ],
 )
-def test_a_default_type_is_listed_where_files_lose_it(body, lines):
+def test_a_default_type_is_listed_where_it_is_lost(body, lines):
     _, result = site_of(body, "default_type application/octet-stream;")
     assert [each.directive.line for each in result.remarks if each.directive.name == "default_type"] == lines
 

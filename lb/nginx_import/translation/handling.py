@@ -68,7 +68,7 @@ class HandlingTranslator:
         elif text and answer.status not in (204, 304, 444):
             respond["body"] = text
         if answer.status != 444:
-            media_type = type_of_fixed_body(state) if "body" in respond else ""
+            media_type = type_of_fixed_body(state, self._report) if "body" in respond else ""
             replaced = {"Content-Type": media_type} if media_type else {}
             only_errors = bool(media_type) and answer.status >= 400
             handling.decorations = headers_plugin(state, self._report, {}, replaced, only_errors=only_errors)

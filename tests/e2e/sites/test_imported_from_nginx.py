@@ -113,6 +113,9 @@ server {
     location = /robots.txt { return 200 'User-agent: *'; }
     location = /version.json { return 200 '{}'; }
     location /api/ { default_type application/json; location /api/v1/ { return 410 '{}'; } }
+    location /manifest.json { return 200 '{}'; }
+    location = /note.html { default_type text/plain; return 200 '<p>'; }
+    location = /source.html { types { } default_type text/plain; return 200 '<p>'; }
     location = /page { default_type text/html; return 200 '<p>$scheme'; }
 }
 """
@@ -126,6 +129,7 @@ def test_fixed_responses_keep_their_media_types(tmp_path, daemon):
 
     old, new = free_ports(2)
     paths = ["/other", "/status", "/robots.txt", "/version.json", "/api/v1/a", "/page"]
+    paths += ["/manifest.json", "/note.html", "/source.html"]
     result = import_config(parse_config(FIXED_BODIES.replace("PORT", str(new)), "site.conf"))
     daemon(result.text, workers=1).start()
 
