@@ -169,6 +169,7 @@ class Proxy:
                 await asyncio.wait(others)
             for server in self._servers:
                 server.close()
+            await self._loop.shutdown_default_executor()
 
         self._do(end)
         self._loop.call_soon_threadsafe(self._loop.stop)
@@ -267,7 +268,8 @@ class _ProxiedConnection:
         """Forward bytes until either side closes."""
         dialer = self._dialer.writer
         (_, at), (_, port) = map(dialer.get_extra_info, ("sockname", "peername"))
-        self.frm = who_dialled(port, at, self._proxy.directory)
+        # On a busy machine, these searches would stall every link while members redial a dead one.
+        self.frm = await asyncio.to_thread(who_dialled, port, at, self._proxy.directory)
         self._proxy.dialled[self.frm, self.to] += 1
         out = self._proxy.link(self.frm, self.to)
         # Wait for the link, so that an unreachable target sees no connection.

@@ -93,6 +93,26 @@ def test_proxy_forwards_both_ways_and_identifies_the_source(ends: Ends) -> None:
     assert ends.proxy.connections() == [("a", "b")]
 
 
+def test_slow_search_for_a_source_does_not_stop_other_links(
+    ends: Ends, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    began, may_end = threading.Event(), threading.Event()
+
+    def search(*_: object) -> str:
+        began.set()
+        may_end.wait()
+        return "a"
+
+    monkeypatch.setattr("chaos.proxy.who_dialled", search)
+    try:
+        with socket.create_connection(ends.dialer.getpeername()):
+            assert began.wait(WAIT_TIMEOUT_S)
+            ends.dialer.sendall(record(b"there"))
+            assert read(ends.answerer) == b"there"
+    finally:
+        may_end.set()
+
+
 def test_fragmented_records_are_forwarded_intact(ends: Ends) -> None:
     large = bytes(range(256)) * 64
     payload = record(large) * 64
