@@ -1,7 +1,14 @@
-# Run `make` to list the targets. Needs make and python3 (3.11 or newer); the rest is installed on demand.
+# Run `make` to list the targets. Needs make and python3; the rest is installed on demand.
 # The Makefiles in bench/, packaging/ and tools/ include this one.
 
-PYTHON ?= python3
+# orjson has no wheel for Python 3.15 on systems with a glibc older than 2.39, such as Debian 12.
+PYTHON_VERSION := $(file <.python-version)
+# If that version is not installed, it is downloaded. To use another interpreter, set PYTHON.
+OWN_PYTHON := out/python
+ifndef PYTHON
+PYTHON := $(shell python$(PYTHON_VERSION) -c 'import sys; print(sys.executable)' 2>/dev/null || echo $(OWN_PYTHON)/bin/python)
+endif
+PYTHON_INSTALLED := $(if $(filter $(OWN_PYTHON)/%,$(PYTHON)),$(OWN_PYTHON)/.installed)
 VENV := .venv
 BIN := $(VENV)/bin
 TOOLS := $(VENV)/tools
@@ -28,10 +35,6 @@ run_tests = $(1) $(2) || { [ $$? = 1 ] && echo "Rerunning the failed tests seria
   $(if $(filter-out 0,$(STRICT)),$(refuse_rerun)); }
 PYTEST := $(BIN)/python -m pytest
 COMPILED := out/compiled
-OLD_PYTHON := out/python-3.11.0
-OLD_PYTHON_TESTS := tests/http_semantics tests/http1 tests/http2/test_translate.py \
-  $(patsubst %,tests/config/test_%.py,certificates match_values redact toml_positions value_types) \
-  $(patsubst %,tests/plugins/test_%.py,jwt redirect rewrite)
 # The HTTP/3 binding in this checkout, if `make http3` has built one. The test targets keep it up to date.
 BINDING := $(wildcard lb/net/quic.*.so)
 # The compiled wheel includes HTTP/3 unless ACCORD_HTTP3=0, and its tests then fail without it.
@@ -45,7 +48,7 @@ OPTIONS :=
 SELECTION :=
 
 .DEFAULT_GOAL := help
-.PHONY: help run check lint types test-unit test test-ci test-full test-integration test-old-python soak
+.PHONY: help run check lint types test-unit test test-ci test-full test-integration soak
 .PHONY: integration-environment list-integration-parts integration-part
 .PHONY: fmt docs site compiled compiled-wheel http3 load load-short clean compiler-packages bench packaging tools
 
@@ -106,17 +109,6 @@ list-integration-parts:
 integration-part:
 	$(if $(filter %:pure,$(PART)),$(PYTEST) -m 'long and pure_only',$(PYTEST_COMPILED) -m 'long and not pure_only') \
 	  --timeout $(TIMEOUT) $(or $(PART:%:pure=%),$(error Set PART to a test file))
-
-# Python 3.11.0 matches some regular expressions wrongly (see tests/project/possessive_groups.py). Accord cannot
-# start on conda-forge's build of it, so only tests of pure code run there, with the packages from .venv.
-test-old-python: $(VENV)/.installed-dev $(OLD_PYTHON)/bin/python ## Run the parsing and routing tests on Python 3.11.0 (needs micromamba)
-	@[ -d $(VENV)/lib/python3.11 ] || { echo "These tests need a $(VENV) with Python 3.11. Run: make clean $@ PYTHON=python3.11" >&2; exit 1; }
-	PYTHONPATH=$(abspath $(VENV))/lib/python3.11/site-packages $(OLD_PYTHON)/bin/python -m pytest \
-	  -o cache_dir=$(OLD_PYTHON)/cache --numprocesses 2 --dist loadfile -m 'not long and not slow' $(OLD_PYTHON_TESTS)
-
-$(OLD_PYTHON)/bin/python:
-	@command -v micromamba >/dev/null || { echo "Python 3.11.0 cannot be installed without micromamba. Install micromamba, and try again." >&2; exit 1; }
-	micromamba create --yes --quiet --prefix $(abspath $(OLD_PYTHON)) --channel conda-forge python=3.11.0
 
 soak: test-packages compiled ## Inject faults under load on the compiled build (needs root; options: SECONDS=600, SEED=7, PART=cluster)
 	PYTHONPATH=tests PYTHONSAFEPATH=1 $(COMPILED)/venv/bin/python -m soak.all --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7) \
@@ -202,13 +194,23 @@ $(BIN)/uv: requirements/uv.txt | $(VENV)/pyvenv.cfg
 	@$(INSTALL_LOCKED) $< $(BIN)/pip install
 	@touch $@
 
-# After the system's Python changes, a virtual environment cannot find its packages and is recreated.
-BROKEN_VENV := $(shell [ ! -d $(VENV) ] || $(BIN)/python -c 'import pip' 2>/dev/null || echo recreate-venv)
+$(OWN_PYTHON)/.installed:
+	@echo "Python $(PYTHON_VERSION) is missing, so conda-forge's build is installed in $(OWN_PYTHON) (only once)" >&2
+	@PYTHON=python3 packaging/install_packages.sh venv
+	@python3 -m venv --clear $(OWN_PYTHON)-installer
+	@$(INSTALL_LOCKED) $(REQUIREMENTS)/rattler.txt $(OWN_PYTHON)-installer/bin/pip install
+	@$(OWN_PYTHON)-installer/bin/python packaging/install_python.py $(PYTHON_VERSION) $(OWN_PYTHON)
+	@rm -r $(OWN_PYTHON)-installer
+	@touch $@
+
+# A virtual environment is recreated if its Python is too old, or has changed so that it finds no packages.
+IS_SUPPORTED := import sys; sys.exit(sys.version_info < (3, 14))
+BROKEN_VENV := $(shell [ ! -d $(VENV) ] || $(BIN)/python -c 'import pip; $(IS_SUPPORTED)' 2>/dev/null || echo recreate-venv)
 .PHONY: recreate-venv
 
-$(VENV)/pyvenv.cfg: $(BROKEN_VENV)
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
-	  || { echo "Accord needs Python 3.11 or newer. Select one with: make PYTHON=python3.11" >&2; exit 1; }
+$(VENV)/pyvenv.cfg: $(BROKEN_VENV) | $(PYTHON_INSTALLED)
+	@$(PYTHON) -c '$(IS_SUPPORTED)' \
+	  || { echo "Accord needs Python 3.14 or newer. Leave PYTHON unset, and make finds or downloads one." >&2; exit 1; }
 	@PYTHON=$(PYTHON) packaging/install_packages.sh venv
 	@rm -rf $(VENV)
 	@$(PYTHON) -m venv $(VENV)

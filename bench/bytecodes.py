@@ -62,7 +62,6 @@ def count_bytecodes(function: Callable[..., None], *arguments: object) -> int:
         frame.f_trace, frame.f_trace_lines, frame.f_trace_opcodes = on_step, False, True
         return on_step
 
-    sys._getframe().f_trace_opcodes = True  # Python 3.12 otherwise reports no bytecodes at all.
     sys.settrace(on_call)
     try:
         function(*arguments)

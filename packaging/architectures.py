@@ -18,7 +18,8 @@ from release_tools import ROOT, WORK, run, sha256_hex
 
 # The oldest glibc with wheels for all dependencies, rather than the build machine's.
 GLIBC = "2_28"
-PYTHONS = ("3.11", "3.12", "3.13", "3.14")
+# Python 3.15 gets no compiled wheel, because orjson's wheel for it needs a newer glibc.
+PYTHONS = ("3.14",)
 CONDA_LOCK = ROOT / "requirements/conda.json"  # Written by lock_conda.py.
 
 
@@ -78,7 +79,7 @@ class Architecture:
         )
 
     def python(self, version: str) -> Path:
-        """Return conda-forge's interpreter for a version such as "3.13". Install it on first use."""
+        """Return conda-forge's interpreter for a version such as "3.14". Install it on first use."""
         # The name of the directory changes with the pins, so that no outdated copy is reused.
         directory = ROOT / "out/pythons" / sha256_hex(CONDA_LOCK.read_bytes())[:12] / self.name / version
         if not (directory / "bin/python").exists():

@@ -18,8 +18,10 @@ from typing import Any
 sys.path.append(str(Path(__file__).resolve().parents[1] / "tools"))
 
 import debian_archive
+import embedded_python
 from architectures import Architecture
 from build_http3 import LIBRARY_DIR
+from embedded_python import PYTHON
 from release_tools import (
     OUT,
     ROOT,
@@ -34,7 +36,6 @@ from release_tools import (
     version,
 )
 
-PYTHON = "3.13"
 INSTALL_DIR = "opt/accord-lb"
 IMAGE_RELEASE = "12"
 # Debian packages for the image. Without libstdc++6, log checksums are computed in pure Python.
@@ -46,17 +47,6 @@ GNUTLS_RUNTIME_PACKAGES = (
     *("libtasn1-6", "libunistring2"),
 )
 SITE_PACKAGES = f"python/lib/python{PYTHON}/site-packages"
-# Parts of the Python distribution that the daemon does not need: two thirds of its size.
-UNUSED_FILES = (
-    *("bin/[!p]*", "bin/p[!y]*", "bin/py[!t]*", "bin/python*-config", "conda-meta", "etc", "include"),
-    *("man", "share", "ssl/misc", "*-conda*", "lib/*.a", "lib/cmake", "lib/pkgconfig"),
-    *("lib/itcl*", "lib/libtcl*", "lib/libtk*", "lib/tcl*", "lib/tdbc*", "lib/thread*", "lib/tk*"),
-    *("lib/libgomp*", "lib/libitm*", "lib/libpython*", "lib/libquadmath*", "lib/sqlite*"),
-    *("lib/terminfo", "lib/python*/config-*", "lib/python*/ensurepip", "lib/python*/idlelib"),
-    *("lib/python*/lib-dynload/_t[ek]*", "lib/python*/test", "lib/python*/tkinter"),
-    *("lib/python*/turtledemo", "lib/python*/site-packages/pip*", "lib/**/__pycache__"),
-    *(".lock", "lib/python*/pydoc_data"),
-)
 LAUNCHER_SCRIPT = """\
 #!/bin/sh
 # Runs Accord with the bundled Python. Unless SSL_CERT_FILE is set, it uses the system's CA
@@ -93,8 +83,8 @@ def build_bundle(native_python: Path, wheel: Path, http3: Http3Build, architectu
     base_dir = WORK / f"accord-lb-{version()}"
     shutil.rmtree(base_dir, ignore_errors=True)
     python = base_dir / "python"
-    architecture.install_python(PYTHON, python, "--copy", "--relocate-prefix", f"/{INSTALL_DIR}/python")
-    interpreter = python / "bin/python3"
+    prefix = f"/{INSTALL_DIR}/python"
+    conda_urls = embedded_python.install(python, prefix, base_dir / "licenses", architecture)
     requirements = WORK / "bundled.txt"
     locks = ("requirements/run.txt", "requirements/dev.txt")
     requirements.write_text(run("awk", "-f", "packaging/bundled_requirements.awk", *locks))
@@ -102,23 +92,14 @@ def build_bundle(native_python: Path, wheel: Path, http3: Http3Build, architectu
     install_locked(native_python, requirements, *target)
     install_wheel(native_python, wheel, *target)
     shutil.copytree(http3.binding.parent, base_dir / SITE_PACKAGES / "lb/net", dirs_exist_ok=True)
-    conda_packages = [json.loads(path.read_text()) for path in (python / "conda-meta").glob("*.json")]
-    for package in conda_packages:
-        if (licences := Path(package["extracted_package_dir"], "info/licenses")).exists():
-            shutil.copytree(licences, base_dir / "licenses" / package["name"])
-    shutil.copytree(python / "share/licenses", base_dir / "licenses", dirs_exist_ok=True)  # GCC's runtime.
     shutil.copytree(http3.binding.with_name(LIBRARY_DIR) / "licenses", base_dir / "licenses/http3")
-    remove_matching(python, UNUSED_FILES)
+    embedded_python.shrink(python, architecture)
     # Drop the RECORD entries of the removed scripts, which depend on the build directory.
     run("sed", "-i", r"\|^\.\./|d", *python.glob("lib/python*/site-packages/*.dist-info/RECORD"))
-    # Debug symbols are two thirds of some libraries.
-    libraries = [each for each in python.rglob("*.so*") if each.is_file() and is_elf(each)]
-    run(architecture.tool("strip"), "--strip-unneeded", *libraries, interpreter.resolve())
     # Bytecode does not depend on the architecture.
     options = ("-q", "-j", "0", "-s", base_dir, "--invalidation-mode", "unchecked-hash")
     run(native_python, "-m", "compileall", *options, python)
     run(native_python, "-B", "packaging/slim_bytecode.py", base_dir)
-    conda_urls = [f"conda/{each['name']}@{each['version']}" for each in conda_packages]
     write_sbom(native_python, base_dir, [*conda_urls, *http3.package_urls])
     (base_dir / "lb").write_text(LAUNCHER_SCRIPT)
     (base_dir / "lb").chmod(0o755)
@@ -133,12 +114,6 @@ def add_documentation(base_dir: Path) -> None:
     for name in ("conf", "docs"):
         shutil.copytree(ROOT / name, base_dir / name)
     run(sys.executable, "packaging/man_page.py", base_dir / "man")
-
-
-def is_elf(path: Path) -> bool:
-    """Whether a file is an ELF binary rather than a linker script."""
-    with path.open("rb") as file:
-        return file.read(4) == b"\x7fELF"
 
 
 def write_sbom(native_python: Path, base_dir: Path, extra: list[str]) -> None:

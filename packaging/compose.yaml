@@ -13,7 +13,7 @@ services:
     configs: [{source: lb.toml, target: /etc/lb/lb.toml}]
     stop_grace_period: 60s  # Must exceed instance.shutdown_delay plus instance.drain_timeout.
   shop-app:  # The name must be unique among all projects that share a network.
-    image: python:3.13-slim
+    image: python:3.15-slim
     command: python -m http.server 80
     deploy: {replicas: 2}
 

@@ -48,7 +48,6 @@ BUNDLES = ROOT / "out/bundle"  # The bundles that are built on their own, rather
 PURE, MIXED_CLUSTER = "pure", "mixed-cluster"
 COMPILED_PARTS = {f"{name}-{each.name}": (name, each) for each in ARCHITECTURES.values() for name in PYTHONS}
 PARTS = (PURE, *COMPILED_PARTS, MIXED_CLUSTER)
-DEBIAN_RELEASES = {"3.11": "12", "3.13": "13"}  # Python version -> the Debian release that ships it
 HTTP3_RELEASES = ("13",)  # The Debian releases whose package includes HTTP/3.
 CURRENT_PYTHON = "{}.{}".format(*sys.version_info)
 # Runs the `lb` of the root file system $0 in the current directory, with what a container engine mounts.
@@ -187,14 +186,12 @@ def build_compiled_files(python: Path, version: str, architecture: Architecture)
 def missing_files(directory: Path) -> dict[str, str]:
     """Return a glob pattern for each compiled file that `directory` lacks, and what building it needs."""
     missing = {}
+    embedding = f"micromamba and Python {bundle.PYTHON}"
     for each in ARCHITECTURES.values():
         prerequisites = {
             **{f"*-cp{name.replace('.', '')}-*_{each.name}.whl": f"Python {name}" for name in PYTHONS},
-            **{
-                f"*+deb{number}_{each.debian}.deb": f"Python {name}"
-                for name, number in DEBIAN_RELEASES.items()
-            },
-            f"*-linux-{each.name}.tar.gz": f"micromamba and Python {bundle.PYTHON}",
+            **{f"*+deb{number}_{each.debian}.deb": embedding for number in debian_archive.SUITES},
+            f"*-linux-{each.name}.tar.gz": embedding,
             f"*-image-{each.name}.tar": "the standalone bundle",
         }
         for pattern, prerequisite in prerequisites.items():
@@ -276,20 +273,18 @@ def build_packages(
     python: Path, version: str, wheel: Path, architecture: Architecture
 ) -> Iterator[tuple[Path, str]]:
     """Build and test the files that contain `wheel`. Yield each one with the result of its test."""
-    release = DEBIAN_RELEASES.get(version)
-    has_bundle = version == bundle.PYTHON and shutil.which("micromamba") is not None
-    http3 = build_http3(version, architecture) if has_bundle or release in HTTP3_RELEASES else None
-    if release:
-        package = build_deb(
-            python, wheel, http3 if release in HTTP3_RELEASES else None, release, architecture
-        )
+    if version != bundle.PYTHON or not shutil.which("micromamba"):
+        return
+    http3 = build_http3(version, architecture)
+    for release in debian_archive.SUITES:
+        binding = http3 if release in HTTP3_RELEASES else None
+        package = build_deb(wheel, binding, release, architecture)
         yield package, check_deb(package, release, architecture)
-    if has_bundle and http3:
-        bundle_dir = bundle.build_bundle(python, wheel, http3, architecture)
-        archive = pack_bundle(bundle_dir, architecture, OUT)
-        yield archive, check_bundle(archive, architecture)
-        image = bundle.build_image(python, bundle_dir, architecture)
-        yield image, check_image(image, architecture)
+    bundle_dir = bundle.build_bundle(python, wheel, http3, architecture)
+    archive = pack_bundle(bundle_dir, architecture, OUT)
+    yield archive, check_bundle(archive, architecture)
+    image = bundle.build_image(python, bundle_dir, architecture)
+    yield image, check_image(image, architecture)
 
 
 def pack_bundle(bundle_dir: Path, architecture: Architecture, output: Path) -> Path:
@@ -365,12 +360,10 @@ def check_sdist(python: Path, sdist: Path) -> str:
     return check_wheel(python, wheel, NATIVE)
 
 
-def build_deb(
-    python: Path, wheel: Path, http3: bundle.Http3Build | None, release: str, architecture: Architecture
-) -> Path:
+def build_deb(wheel: Path, http3: bundle.Http3Build | None, release: str, architecture: Architecture) -> Path:
     """Build the package for a Debian release, and return its path."""
     command = ("packaging/debian/build.sh", sys.prefix, OUT)
-    environ = {"WHEEL": str(wheel), "PYTHON": str(python), "RELEASE": release}
+    environ = {"WHEEL": str(wheel), "RELEASE": release}
     environ |= {"ARCH": architecture.debian, "STRIP": architecture.tool("strip")}
     environ["HTTP3_BINDING"] = str(http3.binding) if http3 else ""
     environ["HTTP3_PACKAGES"] = " ".join(http3.package_urls) if http3 else ""

@@ -204,9 +204,6 @@ def pytest_runtest_makereport(
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", ResourceWarning)
             traceback.clear_frames(call.excinfo.tb)
-            for frame, _ in traceback.walk_tb(call.excinfo.tb):
-                # Before Python 3.13, f_locals is a copy, which this access refreshes.
-                len(frame.f_locals)
             gc.collect()
     return report
 

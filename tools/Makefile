@@ -10,7 +10,7 @@ OLDEST := out/oldest
 AUDIT := out/audit
 DJANGO := out/django
 # One lock file for all supported Python versions and architectures, with the hash of each file.
-LOCK = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes \
+LOCK = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version $(PYTHON_VERSION) --generate-hashes \
   --no-annotate --custom-compile-command "make -f tools/Makefile lock"
 
 .PHONY: lock newest oldest audit lock-oldest compat-list sizes transcripts pictures recording simulate explore mutants mutation-tests soak-deep paths day
@@ -21,6 +21,7 @@ lock: $(BIN)/uv ## Pin the latest dependency versions in requirements/
 	$(LOCK) --group bench --group site --group openapi --output-file $(REQUIREMENTS)/tools.txt
 	$(LOCK) pyproject.toml --group release --constraint $(REQUIREMENTS)/dev.txt --output-file $(REQUIREMENTS)/release.txt
 	$(LOCK) --group installer --output-file $(REQUIREMENTS)/uv.txt
+	$(subst $(PYTHON_VERSION),3.11,$(LOCK)) --group rattler --output-file $(REQUIREMENTS)/rattler.txt
 	$(LOCK) --group audit --output-file $(REQUIREMENTS)/audit.txt
 	$(LOCK) --group frameworks --output-file $(REQUIREMENTS)/frameworks.txt
 
@@ -29,13 +30,11 @@ newest: ## Run `make test` with the latest dependency versions, in a separate en
 	$(MAKE) -f tools/Makefile lock REQUIREMENTS=out/newest
 	$(MAKE) test REQUIREMENTS=out/newest VENV=out/newest/venv
 
-# The lowest typing-extensions requires an old anyio, whose unused pytest plugin does not load.
-# Some of the lowest versions have no wheel for Python 3.13 or later.
 oldest: lock-oldest ## Run `make test` with the lowest allowed dependency versions, in a separate environment
 	rm -rf $(OLDEST)/venv
 	$(LOCK) pyproject.toml --all-extras --group test --group lint --constraint $(OLDEST)/run.txt --output-file $(OLDEST)/dev.txt
 	cp $(REQUIREMENTS)/tools.txt $(OLDEST)
-	PYTEST_ADDOPTS="-p no:anyio $$PYTEST_ADDOPTS" $(MAKE) test REQUIREMENTS=$(OLDEST) VENV=$(OLDEST)/venv ALLOW_SOURCE_BUILDS=1
+	$(MAKE) test REQUIREMENTS=$(OLDEST) VENV=$(OLDEST)/venv
 
 # dev.txt has the pins of the optional libraries that the release files include.
 audit: $(AUDIT)/.installed lock-oldest ## Check the pinned and the lowest allowed dependency versions for known vulnerabilities

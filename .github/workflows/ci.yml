@@ -32,11 +32,10 @@ jobs:
         targets:
           - lint types site
           - http3 test
-          - test-old-python
           - http3 test-ci load-short LOAD_PYTHON=out/compiled/venv/bin/python
     # The tests install Debian 12 packages, and create namespaces and mounts.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --init --privileged
     env:
       # The HTTP/3 tests must fail instead of being skipped if the binding is missing.
@@ -50,20 +49,18 @@ jobs:
         with:
           persist-credentials: false
           fetch-depth: 0 # The upgrade tests take earlier versions from the history.
-      - if: matrix.targets == 'test-old-python'
-        uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
-        with:
-          init-shell: none
       - run: make ${{ matrix.targets }}
 
   newest-python:
     name: make test on the newest Python
     runs-on: ubuntu-24.04
     timeout-minutes: 45
+    # orjson's wheel for this version needs Debian 13's glibc.
     container:
-      image: python:3.14-bookworm
+      image: python:3.15-trixie
       options: --init --privileged
     env:
+      PYTHON: python3
       GIT_CONFIG_COUNT: "1"
       GIT_CONFIG_KEY_0: safe.directory
       GIT_CONFIG_VALUE_0: "*"

@@ -20,7 +20,7 @@ jobs:
   audit:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
-    container: python:3.11-bookworm
+    container: python:3.14-bookworm
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -33,7 +33,7 @@ jobs:
     timeout-minutes: 90
     # ci.yml explains these settings.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --init --privileged
     env:
       GIT_CONFIG_COUNT: "1"

@@ -15,7 +15,7 @@ jobs:
     timeout-minutes: 240
     # The build needs Debian and root, because it tests the packages in a chroot.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --init --privileged
     env:
       # The checkout belongs to the runner's user, but the container runs as root.

@@ -192,7 +192,7 @@ def viewers_cut(site: MediaSite, proxy: Proxy) -> float:
         for response in site.start_viewers(proxy, stack):
             try:
                 site.read(response, PLAYED_BYTES, 8 * MIB)
-            except (BenchError, HTTPException, OSError):
+            except BenchError, HTTPException, OSError:
                 cut += 1
     return cut
 

@@ -19,7 +19,7 @@ import urllib.request
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from common.proxy_configs import BenchError, checkout_lb, free_port, program
 from common.raw_client import request
@@ -29,8 +29,6 @@ STOP_SECONDS_MAX = 20.0
 TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 KEYS = 200  # Number of keys, written in rotation.
-
-T = TypeVar("T")
 
 
 class ThreeMemberCluster(ABC):
@@ -93,7 +91,7 @@ class ThreeMemberCluster(ABC):
         leader = self.leader()
         return leader if leader is not None else self.wait_formed()
 
-    def wait(self, what: Callable[[], T], text: str, seconds: float = START_SECONDS_MAX) -> T:
+    def wait[T](self, what: Callable[[], T], text: str, seconds: float = START_SECONDS_MAX) -> T:
         """Poll `what` until it returns a true value."""
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:

@@ -230,7 +230,7 @@ class Container:
             try:
                 async with aiohttp.ClientSession(timeout=timeout) as session, session.get(url) as response:
                     return response.status < 400
-            except (aiohttp.ClientError, TimeoutError, OSError):
+            except aiohttp.ClientError, TimeoutError, OSError:
                 return False
 
         startup, liveness, readiness = (

@@ -25,7 +25,6 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -39,8 +38,6 @@ from proxying.edge_traffic.site_rules import SITE_ROWS
 from proxying.edge_traffic.testbed import LOAD_CORE, PEERS, Samples, Testbed
 
 CERTIFICATE_ROUNDS_MAX = 3  # Each round starts every proxy again.
-
-AnyRow = TypeVar("AnyRow")
 
 
 @dataclass(frozen=True)
@@ -202,7 +199,7 @@ def row_parser(description: str, rows: Mapping[str, object], rounds: int) -> arg
     return parser
 
 
-def print_rows(
+def print_rows[AnyRow](
     description: str,
     rows: Mapping[str, AnyRow],
     start_backend: Callable[[Path, contextlib.ExitStack], int],

@@ -86,7 +86,7 @@ def await_answer(port: int) -> None:
     while time.monotonic() < end:
         try:
             ask(port)
-        except (OSError, AssertionError, http.client.HTTPException):
+        except OSError, AssertionError, http.client.HTTPException:
             time.sleep(0.1)
         else:
             return

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def in_fair_order(items: Iterable[T], identify: Callable[[T], tuple[str, str]]) -> list[T]:
+def in_fair_order[T](items: Iterable[T], identify: Callable[[T], tuple[str, str]]) -> list[T]:
     """
     Return the first item of each alarm name and upstream, then the second of each, and so on.
 

@@ -52,7 +52,7 @@ async def _post(url: str, body: WebhookBody) -> int | str:
     # A proxy would learn the secret URL, and could not reach a receiver on this machine.
     use_proxy = not _is_loopback(parts.hostname or "")
     try:
-        # Since Python 3.13, aiohttp's default context rejects many private CAs.
+        # aiohttp's default context rejects many private CAs.
         context = await asyncio.to_thread(client_context) if parts.scheme == "https" else True
         async with (
             aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(TIMEOUT_S), trust_env=use_proxy) as session,

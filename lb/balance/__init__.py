@@ -47,7 +47,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
 from lb.balance.auto import Auto
-from lb.balance.balancer import Balancer, C, Candidate
+from lb.balance.balancer import Balancer, Candidate
 from lb.balance.consistent_hash import ConsistentHash
 from lb.balance.least_requests import LeastRequests
 from lb.balance.peak_ewma import PeakEwma
@@ -74,7 +74,7 @@ LOAD_BLIND_POLICIES: Final = frozenset({"round_robin", "random", "hash"})  # The
 NO_PLUGIN_POLICIES: Final[Mapping[str, Any]] = MappingProxyType({})
 
 
-def make_balancer(
+def make_balancer[C: Candidate](
     policy: str,
     candidates: Sequence[C],
     rng: random.Random,

@@ -10,9 +10,9 @@ from bisect import bisect_right
 from collections.abc import Container, Sequence
 from itertools import accumulate
 from math import gcd
-from typing import TYPE_CHECKING, Final, Generic
+from typing import TYPE_CHECKING, Final
 
-from lb.balance.balancer import COMPARED_MAX, Balancer, C, is_empty
+from lb.balance.balancer import COMPARED_MAX, Balancer, Candidate, is_empty
 from lb.balance.load import EndpointLoad, load_of
 from lb.balance.load_figures import LOSSES, MARGIN, RANDOM_UNTIL, TURN
 from lb.balance.round_robin import SCHEDULE_CANDIDATES_MAX, SCHEDULE_TURNS_MAX, smooth_schedule
@@ -29,7 +29,7 @@ REDRAWS_MAX: Final = 8
 _GOLDEN_SECTION: Final = 0.381966
 
 
-class _Entry(Generic[C]):
+class _Entry[C: Candidate]:
     """A candidate's attributes, which compiled code reads much faster from here than from a protocol."""
 
     __slots__ = ("candidate", "load", "weight")
@@ -68,7 +68,7 @@ class Schedule:
         return bisect_right(self._edges, turn * self._stride % self.length)
 
 
-class Auto(Balancer[C]):
+class Auto[C: Candidate](Balancer[C]):
     """Compares the candidate whose turn it is with up to `COMPARED_MAX` others."""
 
     __slots__ = ("_compared", "_count", "_draw", "_entries", "_random_until", "_schedule", "_window")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
 from lb.support.mypyc import mypyc_attr
 
@@ -38,11 +38,8 @@ class Candidate(Protocol):
         """
 
 
-C = TypeVar("C", bound=Candidate)
-
-
 @mypyc_attr(allow_interpreted_subclasses=True)  # Plugins subclass it.
-class Balancer(Generic[C]):
+class Balancer[C: Candidate]:
     """
     The base class of load balancing algorithms. A balancer selects one `Candidate` for each request,
     according to the candidates' weights.
@@ -114,12 +111,12 @@ def is_empty(tried: Any) -> bool:
     return not tried
 
 
-def candidate_id(candidate: C) -> tuple[str, str]:
+def candidate_id[C: Candidate](candidate: C) -> tuple[str, str]:
     """Return the identity of a candidate, which is stable when the balancer is rebuilt."""
     return candidate.key, candidate.address
 
 
-def cumulative_weight_fractions(candidates: Sequence[C]) -> list[float]:
+def cumulative_weight_fractions[C: Candidate](candidates: Sequence[C]) -> list[float]:
     """Return the cumulative weights, normalised to end at 1, for weighted draws by bisection."""
     total = sum(candidate.weight for candidate in candidates)
     edges = [reached / total for reached in accumulate(one.weight for one in candidates)]

@@ -21,7 +21,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
-from lb.balance.balancer import Balancer, C, Candidate, candidate_id
+from lb.balance.balancer import Balancer, Candidate, candidate_id
 
 if TYPE_CHECKING:
     import random
@@ -62,7 +62,7 @@ class LoadBound:
         return candidate.in_flight < (self._total + 1) * self._share_per_weight * candidate.weight
 
 
-class ConsistentHash(Balancer[C]):
+class ConsistentHash[C: Candidate](Balancer[C]):
     """Selects the candidate that owns the key's slot."""
 
     __slots__ = ("_bits", "_bound", "_candidates", "_owners", "_prepared", "_weights")

@@ -8,7 +8,7 @@ the eligible endpoints.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Final, Protocol, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol, TypedDict
 
 from lb.model import FAILING, Health, State
 
@@ -148,12 +148,10 @@ class EndpointLike(Protocol):
         """Whether the endpoint is used only when no primary is available."""
 
 
-E = TypeVar("E", bound=EndpointLike)
-
 _UP: Final = frozenset({Health.HEALTHY, Health.UNCHECKED})
 
 
-def eligible_endpoints(
+def eligible_endpoints[E: EndpointLike](
     endpoints: Sequence[tuple[E, Health]],
     panic: float,
     ejected: Collection[E] = (),

@@ -11,10 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 from heapq import heapify, heappop, heappush, heapreplace
-from typing import TYPE_CHECKING, ClassVar, Final, Generic
+from typing import TYPE_CHECKING, ClassVar, Final
 
 from lb.balance.auto import STREAM_KEY
-from lb.balance.balancer import COMPARED_MAX, Balancer, C, candidate_id
+from lb.balance.balancer import COMPARED_MAX, Balancer, Candidate, candidate_id
 from lb.balance.load import load_of
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 TURNS_SAVED_MAX: Final = 8  # most turns that a busy candidate may make up later, to limit bursts
 
 
-class _CandidateState(Generic[C]):
+class _CandidateState[C: Candidate]:
     """The scheduling state of one candidate."""
 
     __slots__ = ("candidate", "index", "turn", "turn_step")
@@ -35,10 +35,10 @@ class _CandidateState(Generic[C]):
         self.turn_step = 1 / candidate.weight
 
 
-_Entry = tuple[float, int, _CandidateState[C]]
+type _Entry[C: Candidate] = tuple[float, int, _CandidateState[C]]
 
 
-class LeastRequests(Balancer[C]):
+class LeastRequests[C: Candidate](Balancer[C]):
     """
     Keeps the turns in a heap, and reads the loads afresh, because other workers change them too.
 

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from math import exp
 from typing import TYPE_CHECKING, ClassVar, Final
 
-from lb.balance.balancer import Balancer, C, candidate_id
+from lb.balance.balancer import Balancer, Candidate, candidate_id
 from lb.balance.two_choices import TwoChoices
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ CHANGE_FACTOR: Final = 2.0  # a latency change by more than this factor is not n
 FASTER_RATIO: Final = 0.8  # closer latency ratios count as equal, or noise would override the weights
 
 
-class PeakEwma(TwoChoices[C]):
+class PeakEwma[C: Candidate](TwoChoices[C]):
     """Draws two candidates and compares their costs."""
 
     __slots__ = ("_now", "_probe_delay", "_sampled_at")

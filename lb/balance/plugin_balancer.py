@@ -6,7 +6,7 @@ import logging
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
-from lb.balance.balancer import Balancer, C
+from lb.balance.balancer import Balancer, Candidate
 from lb.balance.round_robin import RoundRobin
 
 if TYPE_CHECKING:
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-def make_plugin_balancer(
+def make_plugin_balancer[C: Candidate](
     policy: type[Balancer[C]] | None, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
 ) -> Balancer[C]:
     """Return a guarded instance of `policy`, which acts as round robin if `policy` is None."""
@@ -25,7 +25,7 @@ def make_plugin_balancer(
     return balancer
 
 
-class PluginBalancer(RoundRobin[C]):
+class PluginBalancer[C: Candidate](RoundRobin[C]):
     """Delegates to a plugin's balancer until that raises an exception, then uses round robin."""
 
     __slots__ = ("_delegate", "_members")

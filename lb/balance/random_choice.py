@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, Final
 
-from lb.balance.balancer import Balancer, C, cumulative_weight_fractions
+from lb.balance.balancer import Balancer, Candidate, cumulative_weight_fractions
 
 if TYPE_CHECKING:
     import random
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 REDRAWS_MAX: Final = 8
 
 
-class RandomChoice(Balancer[C]):
+class RandomChoice[C: Candidate](Balancer[C]):
     """Weighted random selection."""
 
     __slots__ = ("_candidates", "_draw", "_edges")

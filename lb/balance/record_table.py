@@ -39,7 +39,7 @@ _TICKED_AT: Final = 0  # The word of the header that says when any worker last c
 _TAG: Final = RECORD_WORDS - 2  # Identifies the record's name. It is 0 if the place has never been used.
 _LEASED_UNTIL: Final = RECORD_WORDS - 1
 
-Words = Any  # A memoryview of floats. Python 3.11 cannot evaluate `memoryview[float]`.
+Words = Any  # A memoryview of floats.
 
 
 def table_bytes(workers: int, records: int = RECORDS_MAX) -> int:

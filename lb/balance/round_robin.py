@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from heapq import heapify, heapreplace
 from math import gcd
-from typing import TYPE_CHECKING, Final, Generic
+from typing import TYPE_CHECKING, Final
 
-from lb.balance.balancer import Balancer, C, candidate_id, is_empty
+from lb.balance.balancer import Balancer, Candidate, candidate_id, is_empty
 
 if TYPE_CHECKING:
     import random
@@ -23,7 +23,7 @@ SCHEDULE_TURNS_MAX: Final = 4096
 SKIPS_MAX: Final = 32  # turns skipped for one request before weights are ignored
 
 
-class RoundRobin(Balancer[C]):
+class RoundRobin[C: Candidate](Balancer[C]):
     """Follows the schedule. A rebuilt balancer resumes at its predecessor's position."""
 
     __slots__ = ("_at", "_candidates", "_classes", "_other_at", "_retry_at", "_schedule", "_weights")
@@ -129,13 +129,17 @@ def smooth_schedule(weights: Sequence[int]) -> list[int]:
     return turns
 
 
-def first_due_index(candidates: Sequence[C], due: dict[tuple[str, str], float], rng: random.Random) -> int:
+def first_due_index[C: Candidate](
+    candidates: Sequence[C], due: dict[tuple[str, str], float], rng: random.Random
+) -> int:
     """Return the index of the candidate that is due first, or a random one if all are new."""
     known = [(due[name], at) for at, one in enumerate(candidates) if (name := candidate_id(one)) in due]
     return min(known)[1] if known else rng.randrange(len(candidates))
 
 
-def best_resume_position(turns: Sequence[C], due: dict[tuple[str, str], float], rng: random.Random) -> int:
+def best_resume_position[C: Candidate](
+    turns: Sequence[C], due: dict[tuple[str, str], float], rng: random.Random
+) -> int:
     """Return the position in `turns` that best preserves the waits from before the rebuild."""
     count = len(turns)
     occurrences: dict[tuple[str, str], int] = {}
@@ -164,7 +168,7 @@ def best_resume_position(turns: Sequence[C], due: dict[tuple[str, str], float], 
 # --- Classes of equal weight ------------------------------------------------------------------
 
 
-class _WeightClass(Generic[C]):
+class _WeightClass[C: Candidate]:
     """The candidates that share one weight, and the time of the class's next turn."""
 
     __slots__ = ("at", "interval", "members", "turn")
@@ -179,7 +183,7 @@ class _WeightClass(Generic[C]):
         return self.turn < other.turn
 
 
-def build_weight_classes(
+def build_weight_classes[C: Candidate](
     candidates: Sequence[C], due: dict[tuple[str, str], float], rng: random.Random
 ) -> list[_WeightClass[C]]:
     """Return a heap of weight classes, each resuming at its members' previous position."""
@@ -199,7 +203,7 @@ def build_weight_classes(
     return classes
 
 
-def pick_from_classes(classes: list[_WeightClass[C]]) -> C:
+def pick_from_classes[C: Candidate](classes: list[_WeightClass[C]]) -> C:
     """Return the next member of the class that is due, and advance that class."""
     first = classes[0]
     candidate = first.members[first.at]
@@ -209,7 +213,9 @@ def pick_from_classes(classes: list[_WeightClass[C]]) -> C:
     return candidate
 
 
-def candidate_waits_from_classes(classes: Sequence[_WeightClass[C]]) -> dict[tuple[str, str], float]:
+def candidate_waits_from_classes[C: Candidate](
+    classes: Sequence[_WeightClass[C]],
+) -> dict[tuple[str, str], float]:
     """Return each candidate's wait for its next turn, as `RoundRobin.waits_by_candidate` does."""
     if not classes:
         return {}

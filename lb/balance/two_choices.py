@@ -17,14 +17,14 @@ from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING
 
 from lb.balance.auto import STREAM_KEY
-from lb.balance.balancer import Balancer, C, cumulative_weight_fractions
+from lb.balance.balancer import Balancer, Candidate, cumulative_weight_fractions
 from lb.balance.load import load_of
 
 if TYPE_CHECKING:
     import random
 
 
-class TwoChoices(Balancer[C]):
+class TwoChoices[C: Candidate](Balancer[C]):
     """Draws two candidates and compares their in-flight requests."""
 
     __slots__ = ("_candidates", "_count", "_draw", "_edges")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, Final
 
-from lb.balance.balancer import Balancer, C
+from lb.balance.balancer import Balancer, Candidate
 
 if TYPE_CHECKING:
     import random
@@ -32,7 +32,7 @@ class BalancerKey:
 NO_KEY: Final = BalancerKey(b"")
 
 
-class TwoVersions(Balancer[C]):
+class TwoVersions[C: Candidate](Balancer[C]):
     """Selects from the old or the new version by the client's group. Retries prefer the old version."""
 
     __slots__ = ("_new_groups", "_new_keys", "new", "old")

@@ -10,11 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 from math import inf, sqrt
-from typing import TYPE_CHECKING, Final, Generic
+from typing import TYPE_CHECKING, Final
 
 from lb.balance import load_figures as figures
 from lb.balance.auto import STREAM_KEY, Auto
-from lb.balance.balancer import Balancer, C, is_empty
+from lb.balance.balancer import Balancer, Candidate, is_empty
 from lb.balance.load import FRESH_S, PROBE_S_MAX, UNSERVED_MARGIN, EndpointLoad, load_of
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ LOCAL_RUN: Final = 20
 DISTANT_COMPARED_MAX: Final = 4  # The distant candidates whose load is compared for one request.
 
 
-class _ZonedEntry(Generic[C]):
+class _ZonedEntry[C: Candidate]:
     """A candidate's attributes, and its load from all members."""
 
     __slots__ = ("_mean", "_mean_until", "candidate", "load", "weight")
@@ -47,7 +47,7 @@ class _ZonedEntry(Generic[C]):
         return self.load.cost(now) + self._mean
 
 
-class ZonedAuto(Balancer[C]):
+class ZonedAuto[C: Candidate](Balancer[C]):
     """Prefers the candidates whose `EndpointLoad.is_local` is set."""
 
     __slots__ = (

@@ -82,7 +82,7 @@ class AcmeAccount:
         try:
             data = base64.urlsafe_b64decode(text + "==")
             return self._cipher.decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], name.encode())
-        except (ValueError, exceptions.InvalidTag):
+        except ValueError, exceptions.InvalidTag:
             return None
 
 

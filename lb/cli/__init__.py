@@ -40,6 +40,6 @@ def _require_linux_constants() -> None:
 
         sys.stderr.write(
             f"error: Accord cannot run on {sys.executable}, because this Python build lacks"
-            f" {' and '.join(missing)}; use your Linux distribution's Python or the standalone bundle\n"
+            f" {' and '.join(missing)}; use another build of Python or the standalone bundle\n"
         )
         sys.exit(ExitCode.CANNOT_START)

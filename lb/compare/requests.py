@@ -110,7 +110,7 @@ def _json_fields(line: str) -> dict[str, str]:
         return {}
     try:
         json.loads(line[line.find("{") :], object_pairs_hook=collect)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return fields
 

@@ -14,7 +14,7 @@ import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from lb.net.proxy_protocol import UNKNOWN, ProxyAddresses, encode_proxy_header
 from lb.support.host_port import split_host_port
@@ -22,8 +22,6 @@ from lb.support.linux import reset_on_close
 
 RECEIVE_BYTES_MAX: Final = 16 * 1024
 FULL_BACKLOG_RETRY_S: Final = 0.05
-
-T = TypeVar("T")
 
 
 class ProbeError(Exception):
@@ -116,10 +114,10 @@ class ProbeConnection:
             return await self._receive_raw()
         try:
             return await self._run_tls(tls, lambda: tls.engine.read(RECEIVE_BYTES_MAX))
-        except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
+        except ssl.SSLEOFError, ssl.SSLZeroReturnError:
             return b""
 
-    async def _run_tls(self, tls: _TlsState, operation: Callable[[], T]) -> T:
+    async def _run_tls[T](self, tls: _TlsState, operation: Callable[[], T]) -> T:
         """Repeat an operation until it has the records that it needs, and send those that it produces."""
         while True:
             try:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from lb.http.header_lists import CookieFilter
 from lb.http.header_policy import punctuation_to_dashes
@@ -19,7 +19,6 @@ from lb.support.mypyc import mypyc_attr
 if TYPE_CHECKING:
     from mypy_extensions import i64
 
-T = TypeVar("T")
 
 _SPACE: Final = 0x20
 _COLON: Final = 0x3A
@@ -118,7 +117,7 @@ class Headers:
         """Return a copy that can be changed without affecting the message."""
         return Headers(self._block, self.forwarded, self._read_only, self._ambiguous is False, self._names)
 
-    def get(self, name: str, default: T | None = None) -> str | T | None:
+    def get[T](self, name: str, default: T | None = None) -> str | T | None:
         """Return the first value of a header, or `default` if it is missing."""
         values = self.all(name)
         return values[0] if values else default

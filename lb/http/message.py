@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sized
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from lb.http.header_lists import find_cookie
 from lb.http.work_budget import WorkBudget
@@ -26,11 +26,7 @@ PROTOCOLS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2.0", b"HTTP/3.0")  # The i
 ANY_NAME: Final = -1  # A name bitmask with all bits set: any header may be present.
 
 
-NameT = TypeVar("NameT", bound=Sized)
-T = TypeVar("T")
-
-
-def memoise_by_name(memo: dict[NameT, T], name: NameT, value: T) -> T:
+def memoise_by_name[NameT: Sized, T](memo: dict[NameT, T], name: NameT, value: T) -> T:
     """Store `value` under a header name, and return it. Clients choose the names, so `memo` is bounded."""
     if len(name) <= NAME_CACHED_BYTES_MAX:
         memoise(memo, name, value, NAMES_CACHED_MAX)

@@ -12,11 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar, Token
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from lb.errors import ClientError
-
-T = TypeVar("T")
 
 WORK_MAX: Final = 1_000_000
 STEP_WORK: Final = 500  # The part of an operation's work that does not depend on the length of its input.
@@ -111,7 +109,7 @@ def charge_once(operation: str, text: str, work: int) -> None:
         budget.paid[operation, text] = None
 
 
-def remembered(convert: Callable[[str], T], text: str) -> T:
+def remembered[T](convert: Callable[[str], T], text: str) -> T:
     """Return `convert(text)`, and reuse the result while the same request is being checked."""
     budget = _get_active()
     if budget is None:

@@ -1,8 +1,6 @@
 """The data that workers and plugin dry runs report. Most of it is passed on by the admin API."""
 
-from typing import Final, Literal, NotRequired
-
-from typing_extensions import TypedDict  # Before Python 3.12, pydantic cannot validate the standard one.
+from typing import Final, Literal, NotRequired, TypedDict
 
 SLOW_S: Final = 0.1  # A request that takes at least this long is slow.
 SLOW_WINDOW_S: Final = 300.0  # The lists of slow requests and paths cover this time.

@@ -12,12 +12,10 @@ This module does no I/O and reads no clock. Every operation takes constant time.
 from __future__ import annotations
 
 from collections.abc import Collection, Hashable
-from typing import Final, Generic, TypeVar
-
-EntryT = TypeVar("EntryT", bound=Hashable)
+from typing import Final
 
 
-class PerNetworkQueue(Generic[EntryT]):
+class PerNetworkQueue[EntryT: Hashable]:
     """Entries grouped by network, in arrival order within each network."""
 
     def __init__(self) -> None:
@@ -85,7 +83,7 @@ class PerNetworkQueue(Generic[EntryT]):
             self._max_count = after
 
 
-class AdmissionQueue(Generic[EntryT]):
+class AdmissionQueue[EntryT: Hashable]:
     """
     Admits up to `capacity` entries. A `known` entry is from a client that has authenticated.
 
@@ -152,7 +150,7 @@ class AdmissionQueue(Generic[EntryT]):
         return entry
 
 
-class RecentlyAuthenticated(Generic[EntryT]):
+class RecentlyAuthenticated[EntryT: Hashable]:
     """Remembers up to `capacity` clients that have authenticated within the last `ttl_s` seconds."""
 
     def __init__(self, capacity: int, ttl_s: float) -> None:

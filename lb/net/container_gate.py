@@ -14,7 +14,7 @@ import socket
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakValueDictionary
 
 from lb.net.dns_wire import AAAA, ID_BYTES, A, Response, decode_response, encode_query
@@ -31,8 +31,6 @@ WAIT_SHARE: Final = 0.8  # Lookups may use this share of a connect timeout, whos
 DATAGRAM_BYTES_MAX: Final = 65_535
 _DATAGRAM: Final = int(socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
 _STREAM: Final = int(socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-
-P = TypeVar("P", bound=asyncio.BaseProtocol)
 
 
 class UnconfirmedError(OSError):
@@ -100,7 +98,7 @@ class _SharedLookup:
             with closing(writer):
                 writer.write(len(self._query).to_bytes(2) + self._query)
                 data = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
-        except (OSError, EOFError):
+        except OSError, EOFError:
             self.end(None, "the response is truncated, and the query failed over TCP")
         else:
             self.end((decode_response(self._query, data) or Response(None)).addresses)
@@ -263,7 +261,7 @@ def _now() -> float:
     return asyncio.get_running_loop().time()
 
 
-async def start_protocol(
+async def start_protocol[P: asyncio.BaseProtocol](
     connect: Callable[[], Awaitable[socket.socket]], factory: Callable[[], P]
 ) -> tuple[asyncio.Transport, P]:
     """Like the event loop's `create_connection`, for the socket that `connect` opens."""

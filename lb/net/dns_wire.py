@@ -57,6 +57,6 @@ def decode_response(query: bytes, data: bytes) -> Response | None:
             at += _RECORD.size + size
             if kind == wanted:
                 addresses.add(data[at - size : at])
-    except (IndexError, struct.error):
+    except IndexError, struct.error:
         return None
     return Response(frozenset(addresses)) if at <= len(data) else None

@@ -60,7 +60,7 @@ def pack_canonical_ip(text: str) -> bytes | None:
     family = AF_INET6 if ":" in text else AF_INET
     try:
         packed = inet_pton(family, text)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return None if text.startswith("::") or inet_ntop(family, packed) != text else packed
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 # The last version whose SSLContext object is known to start with its SSL_CTX pointer. In a version
 # with another layout, using that field as a pointer could crash the process.
-PYTHON_VERSION_MAX: Final = (3, 14)
+PYTHON_VERSION_MAX: Final = (3, 15)
 UNAVAILABLE: Final = (AttributeError, OSError, NotImplementedError)
 # Java refuses a handshake message over 32 KiB, and TLS itself cannot carry 64 KiB of names.
 CA_NAMES_BYTES_MAX: Final = 30_000
@@ -22,7 +22,7 @@ ContextControl = Callable[[ssl.SSLContext, int, bytes], bool]
 
 def _load_library() -> tuple[Any, Callable[[ssl.SSLContext], object]]:
     """Return OpenSSL, and a function that gives a context's SSL_CTX pointer. Raise one of `UNAVAILABLE`."""
-    import ctypes  # noqa: PLC0415  # Only servers need it.
+    import ctypes  # noqa: PLC0415  # Only TLS needs it.
 
     if sys.implementation.name != "cpython" or sys.version_info[:2] > PYTHON_VERSION_MAX:
         raise NotImplementedError("its version is not supported")
@@ -55,6 +55,26 @@ def load_context_control() -> ContextControl:
     control.argtypes = ctypes.c_void_p, ctypes.c_int, ctypes.c_long, ctypes.c_char_p
     control.restype = ctypes.c_long
     return lambda context, command, value: bool(control(pointer_of(context), command, len(value), value) == 1)
+
+
+@cache
+def load_system_configurer() -> Callable[[ssl.SSLContext], None]:
+    """
+    Return a function that applies the `system_default` section of openssl.cnf to a context, if there is one.
+
+    Raise one of `UNAVAILABLE` if OpenSSL cannot be used.
+    """
+    from ctypes import c_char_p, c_void_p  # noqa: PLC0415
+
+    library, pointer_of = _load_library()
+    apply_section, clear_errors = library.SSL_CTX_config, library.ERR_clear_error
+    apply_section.argtypes = c_void_p, c_char_p
+
+    def configure(context: ssl.SSLContext) -> None:
+        apply_section(pointer_of(context), b"system_default")
+        clear_errors()  # The error for a missing section would be taken for one of the next TLS operation.
+
+    return configure
 
 
 @cache

@@ -113,7 +113,7 @@ def parse_list(content: bytes, setting: str) -> tuple[list[int], list[int]]:
             continue
         try:
             first, host_bits, bits = _parse_entry(entry, widens)
-        except (OSError, ValueError, KeyError):
+        except OSError, ValueError, KeyError:
             cause = f": {NOT_UTF8}" if is_garbled(entry) else ""
             raise ValueError(f"line {number} is not an IP address or a network{cause}") from None
         if host_bits == bits:

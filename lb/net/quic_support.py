@@ -8,7 +8,7 @@ from typing import Final
 _GET_GNUTLS: Final = "install GnuTLS 3.7.2 or newer (libgnutls30 on Debian and Ubuntu, gnutls on RHEL)"
 _GET_BINDING: Final = (
     "use the standalone bundle, the container image or the Debian 13 package, or run"
-    " `ACCORD_HTTP3=1 pipx install --force .` in Accord's source directory"
+    " `ACCORD_HTTP3=1 pipx install --force --python python3.14 .` in Accord's source directory"
     " (see docs/reference/installation.md#include-http3)"
 )
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final
 
-from lb.net.openssl import UNAVAILABLE, load_ca_announcer, load_context_control
+from lb.net.openssl import UNAVAILABLE, load_ca_announcer, load_context_control, load_system_configurer
 from lb.support.linux import create_memfd
 
 HTTP2: Final = "h2"
@@ -68,17 +68,33 @@ def new_context(side: int) -> ssl.SSLContext:
     """
     Create a TLS context with Accord's defaults. `side` is ssl.PROTOCOL_TLS_CLIENT or _SERVER.
 
-    Since Python 3.13, `ssl.create_default_context` rejects CA certificates that lack extensions
-    required by RFC 5280. Those from `openssl req -x509` lack some, and curl, nginx and browsers
-    accept them, so strict verification is off.
+    `ssl.create_default_context` rejects CA certificates that lack extensions required by RFC 5280.
+    Those from `openssl req -x509` lack some, and curl, nginx and browsers accept them, so strict
+    verification is off.
     """
     context = ssl.SSLContext(side)
+    _use_system_ciphers(context)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     if side == ssl.PROTOCOL_TLS_SERVER:
         context.set_ciphers(SERVER_CIPHERS)
         _disable_large_groups(context)
     return context
+
+
+def _use_system_ciphers(context: ssl.SSLContext) -> None:
+    """
+    Use the cipher suites and the security level of OpenSSL and its config file, as curl and nginx do.
+
+    Unlike Debian's, most builds of Python substitute their own, which exclude some older backends and
+    override an operator's stricter policy.
+    """
+    try:
+        configure = load_system_configurer()
+    except UNAVAILABLE:
+        return
+    context.set_ciphers("DEFAULT")
+    configure(context)
 
 
 def _disable_large_groups(context: ssl.SSLContext) -> None:

@@ -32,7 +32,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, make_dataclass
 from logging import Logger
 from time import monotonic
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol
 
 from lb.http.headers import header_pairs
 from lb.http.local_reply import BODILESS
@@ -540,10 +540,7 @@ class Context(Protocol):
         ...
 
 
-C = TypeVar("C")
-
-
-class Plugin(Generic[C]):
+class Plugin[C]:
     """
     The base class of plugins. Each worker creates a separate plugin object for each place in the config
     that uses the plugin.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from lb.support.mypyc import mypyc_attr
 
@@ -12,8 +12,6 @@ ENTRY_OVERHEAD: Final = 1536  # This is added to each size, so a cache holds abo
 # Expired entries are evicted first, but only in the order in which they were stored. This limits how
 # long an entry can delay that.
 LIFETIME_MAX_S: Final = 3600.0
-
-T = TypeVar("T")
 
 
 class _Share:
@@ -27,7 +25,7 @@ class _Share:
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
-class CredentialCache(Generic[T]):
+class CredentialCache[T]:
     """
     A bounded cache of verified credentials. When it is full, the user who holds the most loses an entry.
 

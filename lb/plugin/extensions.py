@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from lb.balance import Balancer
 
-B = TypeVar("B", bound=type[Balancer[Any]])
 Check = Callable[[str, float], Coroutine[Any, Any, bool | None]]
 EXTENSION_ATTR: Final = "__accord__"  # The attribute that holds an object's (kind, name).
 
 
-def balancer(name: str) -> Callable[[B], B]:
+def balancer[B: type[Balancer[Any]]](name: str) -> Callable[[B], B]:
     """Register a `Balancer` subclass, so that an upstream can select it with `balance = "NAME"`."""
 
     def register(cls: B) -> B:

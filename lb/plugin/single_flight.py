@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-class Shared(Generic[T]):
+class Shared[T]:
     """
     Coalesces concurrent calls into one request to another server (single flight).
 

@@ -9,11 +9,10 @@ import os
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 PENDING_JOBS_MAX: Final = 2_000  # queued jobs; callers check `pending`, or queue one job per client
 
@@ -48,7 +47,7 @@ class DiskThreads:
         self._last_job: Callable[[], None] | None = None
         self.pending = 0
 
-    def submit(self, job: Callable[[], T], on_done: Callable[[T | OSError], None]) -> None:
+    def submit[T](self, job: Callable[[], T], on_done: Callable[[T | OSError], None]) -> None:
         """Run `job` in a thread, then call `on_done` on the event loop with its result."""
         if len(self._threads) < min(self.pending + 1, self._threads_max):
             thread = threading.Thread(target=self._run_jobs, name=self._name, daemon=True)

@@ -27,7 +27,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from typing import Generic, TypeVar
 
 from lb.registry.commands import Command, DueLease, ExpireLeases
 from lb.registry.locks import EndLocks
@@ -49,12 +48,12 @@ WAIT_GRACE_S = 5.0
 DUE_MAX = 10_000
 LOCK_EXPIRIES_MAX = 1_000  # Locks per command.
 
-ItemT = TypeVar("ItemT", bound=tuple[object, ...])
-TimedItems = Iterable[tuple[ItemT, float, float]]  # (item, seconds after a renewal, initial seconds)
+# (item, seconds after a renewal, initial seconds)
+type TimedItems[ItemT] = Iterable[tuple[ItemT, float, float]]
 LockTimerKey = tuple[str, str, int]  # (lock name, request, fencing token or 0 while waiting)
 
 
-class TimerSet(Generic[ItemT]):
+class TimerSet[ItemT: tuple[object, ...]]:
     """The deadlines of one kind of item. Expiry is delayed by `batch_window` seconds for batching."""
 
     def __init__(self, batch_window: float = 0.0) -> None:

@@ -14,13 +14,12 @@ from enum import StrEnum
 from functools import cache
 from operator import attrgetter
 from types import NoneType
-from typing import Annotated, Any, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, cast, get_args, get_origin, get_type_hints
 
 from lb.support.json_types import JsonDict
 
 Converter = Callable[[Any], Any]
 Codec = tuple[Converter | None, Converter | None]  # (encoder, decoder); None means no conversion.
-T = TypeVar("T")
 
 
 def to_dict(value: Any) -> JsonDict:
@@ -39,7 +38,7 @@ def to_full_dict(value: Any) -> Any:
     return _make_encoder(cls, full=True)(value)
 
 
-def from_dict(cls: type[T], data: JsonDict) -> T:
+def from_dict[T](cls: type[T], data: JsonDict) -> T:
     """
     Build an instance of `cls` from the result of `to_dict`.
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from itertools import islice
-from typing import Any, ClassVar, Generic, TypeVar, cast
+from typing import Any, ClassVar, cast
 
 from lb.registry.commands import Command, IfMatch, RefusalCode, RefusalError, RegistryView
 from lb.registry.serialize import from_dict
@@ -26,11 +26,8 @@ class Row:
     changed: ChangeStamp
 
 
-RowT = TypeVar("RowT", bound=Row)
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Table(Generic[RowT]):
+class Table[RowT: Row]:
     """
     The declaration of a table.
 

@@ -105,7 +105,7 @@ def _parse(entry: str) -> x509.Certificate | None:
         leaf = x509.load_pem_x509_certificates(chain.encode())[0]
         private_key = serialization.load_pem_private_key((marker + key).encode(), None)
         return leaf if leaf.public_key() == private_key.public_key() else None
-    except (ValueError, TypeError, x509.InvalidVersion, exceptions.UnsupportedAlgorithm):
+    except ValueError, TypeError, x509.InvalidVersion, exceptions.UnsupportedAlgorithm:
         return None
 
 

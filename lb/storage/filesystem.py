@@ -21,7 +21,7 @@ import logging
 import os
 import time
 from collections.abc import Callable
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from lb.storage.atomic_file import FILE_MODE
 from lb.support.linux import SYSCALL_DENIED_ERRNOS
@@ -35,8 +35,6 @@ FD_RETRY_S: Final = 0.1
 # system lacks it and libc (musl) does not emulate it.
 _NO_FALLOCATE: Final = SYSCALL_DENIED_ERRNOS | {errno.EOPNOTSUPP}
 ZERO_FILL_BYTES: Final = 1 << 20
-
-T = TypeVar("T")
 
 
 class File(Protocol):
@@ -120,7 +118,7 @@ class RealFile:
             self._fd = -1
 
 
-def _retry_on_fd_exhaustion(call: Callable[[], T]) -> T:
+def _retry_on_fd_exhaustion[T](call: Callable[[], T]) -> T:
     """
     Call `call`, retrying for as long as no file descriptor is available.
 

@@ -60,7 +60,7 @@ def _can_reuse_cert_and_key(cert: Path, key: Path) -> bool:
     try:
         certificate = x509.load_pem_x509_certificate(cert.read_bytes())
         key_matches = load_pem_private_key(key.read_bytes(), None).public_key() == certificate.public_key()
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return False
     remaining = certificate.not_valid_after_utc - datetime.now(UTC)
     return key_matches and remaining > timedelta(days=SELF_SIGNED_DAYS_LEFT_MIN)

@@ -157,7 +157,7 @@ class Upgrader:
             # Plugins run while the config is parsed, and may print lines before the report.
             report = from_json(handover.PreflightReport, json.loads(result.stdout.splitlines()[-1]))
             build, workers = report.build, int(report.workers)
-        except (ValueError, TypeError, AttributeError):
+        except ValueError, TypeError, AttributeError:
             self._fail(
                 "the installed version printed an invalid preflight report (its "
                 "self-check before an upgrade); reinstall it"

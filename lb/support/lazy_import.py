@@ -13,8 +13,7 @@ class LazyModule:
     Stands in for the module `name`, and imports it when an attribute is first read.
 
     An attribute may also be a submodule. Put the real import under `if TYPE_CHECKING`, and this object
-    in the `else` branch. Unlike `importlib.util.LazyLoader`, it is thread-safe in Python 3.11, and it
-    defers the parent packages too.
+    in the `else` branch. Unlike `importlib.util.LazyLoader`, it defers the parent packages too.
     """
 
     def __init__(self, name: str) -> None:
@@ -47,7 +46,7 @@ def defer_package_init(name: str, version: str) -> None:
         del vars(package)["__getattr__"]
         try:
             loader.exec_module(package)
-        except (ImportError, OSError):  # For example, no descriptor is free. The next use tries again.
+        except ImportError, OSError:  # For example, no descriptor is free. The next use tries again.
             vars(package)["__getattr__"] = load
             raise
         return getattr(package, attribute)

@@ -121,9 +121,11 @@ def _read_nowait_with_libc(fd: int, buffer: bytearray, offset: int) -> int:
     """Call preadv2(2). Return the number of bytes read, or -1 on any error."""
     import ctypes  # noqa: PLC0415  # takes 20 ms, and is rarely needed
 
+    if not buffer:
+        return 0  # ctypes cannot take the address of an empty buffer.
     # The variant with a 64-bit offset exists in glibc 2.26 and later.
     preadv2 = getattr(_libc(), "preadv64v2", None)
-    if preadv2 is None or not buffer:
+    if preadv2 is None:
         return -1
     iovec = (ctypes.c_size_t * 2)(ctypes.addressof(ctypes.c_char.from_buffer(buffer)), len(buffer))
     return int(preadv2(fd, iovec, 1, ctypes.c_int64(offset), _RWF_NOWAIT))
@@ -322,6 +324,6 @@ def kernel_unacked_bytes(fd: int) -> int:
     """Return the number of unacknowledged bytes in the kernel's buffer for a socket."""
     try:
         kernel_queue = fcntl.ioctl(fd, termios.TIOCOUTQ, bytes(4))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0  # The socket is closed, and its descriptor may be -1.
     return int.from_bytes(kernel_queue, sys.byteorder)

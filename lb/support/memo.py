@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
 
-K = TypeVar("K")
-V = TypeVar("V")
-
-
-def memoise(memo: dict[K, V], key: K, value: V, entries_max: int) -> V:
+def memoise[K, V](memo: dict[K, V], key: K, value: V, entries_max: int) -> V:
     """
     Store `value` under `key`, and return it.
 

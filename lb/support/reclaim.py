@@ -13,7 +13,7 @@ import gc
 from collections.abc import Callable
 from functools import lru_cache
 from time import thread_time
-from typing import Any, Final, ParamSpec, TypeVar, cast
+from typing import Any, Final, cast
 
 from lb.support.aligned_timers import sleep_aligned
 from lb.support.linux import malloc_trim
@@ -22,9 +22,6 @@ RECLAIM_INTERVAL_S: Final = 60.0
 # The time between collections is at least this multiple of their duration, because they block the process.
 COLLECTION_SPACING: Final = 5_000
 SPARE_ENTRIES_MAX: Final = 1_000  # Entries that a cache may hold beyond twice its working set.
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class _CacheGrowth:
@@ -46,7 +43,7 @@ class _CacheGrowth:
 _caches: list[_CacheGrowth] = []  # One for each decorated function.
 
 
-def shrinking_cache(entries_max: int) -> Callable[[Callable[P, R]], Callable[P, R]]:
+def shrinking_cache[**P, R](entries_max: int) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Return a decorator like `lru_cache`, for keys that go out of use, such as backend addresses."""
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:

@@ -30,6 +30,6 @@ def requested_wait_s(headers: Mapping[str, str], now: float) -> float | None:
 def _unix_time(text: str) -> float | None:
     try:
         date = parsedate_to_datetime(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     return date.replace(tzinfo=date.tzinfo or UTC).timestamp()  # The asctime format has no zone.

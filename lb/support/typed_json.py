@@ -11,12 +11,10 @@ from collections.abc import Callable
 from dataclasses import MISSING, fields, is_dataclass
 from functools import cache
 from types import UnionType
-from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
-
-T = TypeVar("T")
+from typing import Any, cast, get_args, get_origin, get_type_hints
 
 
-def from_json(kind: type[T], data: object) -> T:
+def from_json[T](kind: type[T], data: object) -> T:
     """
     Convert `data`, which may be modified, to an instance of `kind`.
 

@@ -236,7 +236,7 @@ def _installed_handlers() -> list[DaemonLogHandler]:
 def _format_message(record: logging.LogRecord) -> str:
     try:
         return mask_credentials_in_text(record.getMessage())
-    except (TypeError, ValueError):  # A bug: the arguments do not match the format string.
+    except TypeError, ValueError:  # A bug: the arguments do not match the format string.
         return f"{record.msg} {record.args!r}"
 
 

@@ -136,7 +136,7 @@ def _process_metrics(pid: int | str) -> dict[str, tuple[str, str, float]]:
     try:
         # An instance that is never scraped saves the 1 MiB that this library occupies.
         from prometheus_client import CollectorRegistry, ProcessCollector  # noqa: PLC0415
-    except (ImportError, OSError):
+    except ImportError, OSError:
         # No descriptor is free, or the package is being replaced. The other metrics are still useful.
         return {}
 

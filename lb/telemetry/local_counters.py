@@ -18,10 +18,11 @@ if TYPE_CHECKING:
 _EMPTY_BUCKETS: Final = [0] * SUM
 _EDGES: Final = [-inf, *BOUNDS, inf]  # bucket boundaries
 
-K = TypeVar("K", bound=Hashable)
+Label = TypeVar("Label", bound=Hashable)
 
 
-class CounterSlotsByLabel(dict[K, int], Generic[K]):
+# With type parameters, mypyc would put `Generic` before `dict`, and the instances would not be dictionaries.
+class CounterSlotsByLabel(dict[Label, int], Generic[Label]):  # noqa: UP046
     """
     Maps a label value to its counter's slot, creating the counter on first use.
 
@@ -31,13 +32,13 @@ class CounterSlotsByLabel(dict[K, int], Generic[K]):
 
     __slots__ = ("_make",)
 
-    def __init__(self, make: Callable[[K], int], preallocate: Iterable[K] = ()) -> None:
+    def __init__(self, make: Callable[[Label], int], preallocate: Iterable[Label] = ()) -> None:
         super().__init__()
         self._make = make
         for key in preallocate:
             self[key] = make(key)
 
-    def __missing__(self, key: K) -> int:
+    def __missing__(self, key: Label) -> int:
         slot = self[key] = self._make(key)
         return slot
 
@@ -65,7 +66,7 @@ class BufferedCounter:
         self._count = 0
 
 
-class BufferedResponseStats(Generic[K]):
+class BufferedResponseStats[K: Hashable]:
     """
     The responses since the last tick: counts by kind, and a histogram of durations.
 

@@ -150,7 +150,7 @@ class Client(threading.Thread):
         while True:
             try:
                 response = self._ask(call, revision)
-            except (OSError, http.client.HTTPException, ValueError):
+            except OSError, http.client.HTTPException, ValueError:
                 unsure = True
                 self._leave()
                 self._pause(PAUSE_SECONDS)
@@ -257,7 +257,7 @@ class Watcher(threading.Thread):
             connection = connection_to(place, WATCH_SECONDS)
             try:
                 self._follow(name, connection)
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 self.resumed["after an error"] += 1
             finally:
                 connection.close()

@@ -24,7 +24,6 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 HEADER = struct.Struct(">3sH")  # TLS record header: type and version, then payload length.
 RECORD_BYTES_MAX = 1 << 17
@@ -34,8 +33,6 @@ CHUNK_BYTES = 64 << 10
 SWAP_WITHIN = 1.0  # Seconds that a record waits for another to overtake it.
 UNKNOWN_PEER = "*"  # A connecting process that exited before it was identified.
 WAIT_TIMEOUT_S = 60.0
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -176,7 +173,7 @@ class Proxy:
         self._thread.join(WAIT_TIMEOUT_S)
         self._loop.close()
 
-    def _do(self, work: Callable[[], Awaitable[T]]) -> T:
+    def _do[T](self, work: Callable[[], Awaitable[T]]) -> T:
         async def call() -> T:
             return await work()
 
@@ -209,7 +206,7 @@ class Proxy:
         try:
             if not self._closing:
                 await passage.run()
-        except (OSError, TimeoutError, EOFError):
+        except OSError, TimeoutError, EOFError:
             self.fired["broken off"] += 1  # One side disconnected, which is normal.
         except asyncio.CancelledError:
             if not self._closing:

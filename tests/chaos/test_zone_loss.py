@@ -49,7 +49,7 @@ class ZonedInstance(Instance):
 def is_serving(member: Instance) -> bool:
     try:
         return member.ask().status == 200
-    except (OSError, HTTPException):  # `until` would take this for a server that is still starting.
+    except OSError, HTTPException:  # `until` would take this for a server that is still starting.
         return False
 
 

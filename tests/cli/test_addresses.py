@@ -101,6 +101,13 @@ def test_implicitly_found_config_cannot_name_a_remote_host(
     assert "is world-writable" in capsys.readouterr().err
 
 
+def test_address_is_found_in_toml_1_1(tmp_path: Path) -> None:
+    file = tmp_path / "lb.toml"
+    file.write_text('admin = {\n  address = "127.0.0.1:7",\n}\n')
+
+    assert find_admin_endpoint(str(file)) == AdminEndpoint("127.0.0.1:7")
+
+
 def test_config_owned_by_another_user_is_not_trusted(tmp_path: Path) -> None:
     status = list(tmp_path.stat())
     status[4] = os.geteuid() + 1

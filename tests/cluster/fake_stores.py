@@ -80,7 +80,7 @@ class MemoryJournal:
         if store.deaf:
             raise StoreUnavailable("no answer")
 
-    async def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
+    async def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry]]:
         while True:
             self._require()
             found = [each for each in self._store.entries if each.position >= start]

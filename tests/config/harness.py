@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
@@ -10,6 +9,7 @@ from textwrap import dedent
 
 import jsonschema_rs
 import pytest
+import tomli
 
 from lb.config.display.key_docs import json_schema
 from lb.config.load import ConfigErrors, LoadedConfig, Problem, load
@@ -45,7 +45,7 @@ class ConfigDir:
     def load(self, text: str, environ: Mapping[str, str] | None = None) -> LoadedConfig:
         """Load a valid config, and check that it also matches the schema that editors use."""
         loaded = load(self.write(text), environ or {})
-        schema_validator().validate(tomllib.loads((self.path / "lb.toml").read_text()))
+        schema_validator().validate(tomli.loads((self.path / "lb.toml").read_text()))
         return loaded
 
     def errors(self, text: str | bytes, environ: Mapping[str, str] | None = None) -> tuple[Problem, ...]:

@@ -21,3 +21,9 @@ SITE = '[site.shop]\nhost = "shop.test"\ntls = false\nbackends = "127.0.0.1:9001
 def test_level(workdir, settings, level):
     config = workdir.load(SITE + settings, {"VALUE": "{header:x-b}"}).config
     assert level_for_rollout(SITE + settings, config) == level
+
+
+def test_toml_1_1_needs_level_2(workdir):
+    text = SITE + "timeouts = {\n  connect = '1s',\n}\n"
+
+    assert level_for_rollout(text, workdir.load(text).config) == 2

@@ -231,3 +231,17 @@ def test_long_secret_does_not_multiply_the_work_for_short_messages(message: str,
     secrets = ["b" * 10_000_000]
 
     assert {redact_text(message, secrets) for _ in range(1_000)} == {shown}
+
+
+@pytest.mark.parametrize(
+    "start", ['a = {\n  b = "c", secret = ', "a = { b = [\n1,\n], secret = ", 'b = "c" secret = ', "secret "]
+)
+@pytest.mark.parametrize("quotes", ['"""', "'''"])
+def test_later_line_of_a_string_is_not_taken_for_a_key(start: str, quotes: str) -> None:
+    assert "SEKRET" not in mask_values(f"{start}{quotes}\nSEKRET={quotes}, d = 3,\n}}")
+
+
+def test_keys_of_an_inline_table_on_several_lines_stay_readable() -> None:
+    text = 'a = {\n  status = 200, body = "hi",\n  b = 1,\n}\n[c]\n'
+
+    assert mask_values(text) == text.replace("hi", "**")

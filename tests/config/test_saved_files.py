@@ -105,13 +105,13 @@ def test_env_file_never_drops_quoted_spaces_in_silence(workdir: ConfigDir) -> No
 @pytest.mark.parametrize(
     ("text", "hint"),
     [
-        ("a = {\n  b = 1 }", "on one line"),
-        ("a = [{ b = 1 # Why.\n}]", "on one line"),
-        ("a = { b = 1, }", "remove the last comma"),
         ("a = \u201cb\u201d", "curly quotes"),
         ("a =\u00a01", "invisible character U+00A0"),
         ("# Title\ra = 1\r", "line endings"),
         ("```toml\na = 1\n```", "code fence"),
+        ("a = { b = 1\n[c]", "still open"),
+        ("a = { b = 1,\n[c]", "still open"),
+        ("a = {\n  b = 1\n  c = 2\n}", "a comma after the previous value"),
         ("// Title", 'start a comment with "#"'),
     ],
 )

@@ -1,19 +1,26 @@
-"""The position scanner finds the same keys and values as tomllib, at the right locations."""
+"""The position scanner finds the same keys and values as tomli, at the right locations."""
 
 from __future__ import annotations
 
 import json
-import tomllib
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
+import tomli
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lb.config.source.toml_positions import PATH_PARTS_MAX, Position, Positions, ScanError, scan_positions
+from lb.config.source.toml_positions import (
+    PATH_PARTS_MAX,
+    Position,
+    Positions,
+    ScanError,
+    scan_positions,
+    uses_toml_1_1,
+)
 
 ROOT = Path(__file__).resolve().parents[2]
 Keys = tuple[str | int, ...]
@@ -65,23 +72,49 @@ def cut(text: str, place: Position) -> str:
 
 def check(text: str) -> Positions:
     found = scan_positions(text)
-    tree = tomllib.loads(text)
+    tree = tomli.loads(text)
     wanted = dict(paths_of(tree))
     assert found.keys.keys() | found.values.keys() == wanted.keys()
     assert found.duplicates == []
     for path, place in found.keys.items():
         if isinstance(path[-1], str):
-            assert tomllib.loads(f"{cut(text, place)} = 0") == {path[-1]: 0}
+            assert tomli.loads(f"{cut(text, place)} = 0") == {path[-1]: 0}
     for path, place in found.values.items():
         written = cut(text, place)
         if "\n" not in written and not written.startswith(('"""', "'''", "[", "{")):
-            assert repr(tomllib.loads(f"x = {written}")["x"]) == repr(wanted[path])
+            assert repr(tomli.loads(f"x = {written}")["x"]) == repr(wanted[path])
     return found
 
 
 @pytest.mark.parametrize("text", DOCUMENTS.values(), ids=DOCUMENTS.keys())
 def test_documents(text: str) -> None:
     check(text)
+    assert not uses_toml_1_1(text)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "a = {\n b = 1 }",
+        "a = { # no } here\n}",
+        "a = { b = 1\n}",
+        "a = [{ b = 1 # Why.\n}]",
+        "a = { b = [1],\n c = 2 }",
+        "a = { b = { c = 1, } }",
+        r'"\x41" = 1',
+        r'a = "\\\e"',
+        "a = 07:32",
+        "a = 1979-05-27 07:32+01:00",
+    ],
+)
+def test_syntax_of_toml_1_1_is_located_and_noticed(text: str) -> None:
+    check(text)
+    assert uses_toml_1_1(text)
+
+
+@pytest.mark.parametrize("text", [r"a = '\x41'", r'a = "\\x41" # \e', "a = { b = [\n1,\n] }", 'a = "07:32"'])
+def test_similar_syntax_is_toml_1_0(text: str) -> None:
+    assert not uses_toml_1_1(text)
 
 
 @pytest.mark.parametrize("path", [*ROOT.glob("*.toml"), *ROOT.glob("conf/*.toml")], ids=str)
@@ -189,7 +222,7 @@ class Writer:
 @given(st.dictionaries(NAMES, TREES, max_size=5), st.data())
 def test_any_document(tree: dict[str, Any], draw: st.DataObject) -> None:
     text = Writer(draw).document(tree)
-    assert leaves(tomllib.loads(text)) == leaves(tree), "the test's own writer is wrong"
+    assert leaves(tomli.loads(text)) == leaves(tree), "the test's own writer is wrong"
     check(text)
 
 
@@ -211,10 +244,10 @@ TOKENS = st.sampled_from(
 
 @settings(max_examples=500)
 @given(st.lists(TOKENS, max_size=20).map("".join))
-def test_whatever_tomllib_accepts_is_read(text: str) -> None:
+def test_whatever_tomli_accepts_is_read(text: str) -> None:
     try:
-        tomllib.loads(text)
-    except tomllib.TOMLDecodeError:
+        tomli.loads(text)
+    except tomli.TOMLDecodeError:
         return
     check(text)
 

@@ -495,7 +495,7 @@ def life(data_dir: Path, disk: AtomicFileIo, files: Sequence[str], acknowledged:
 
     try:
         asyncio.run(main())
-    except (PowerCutError, AccordError):
+    except PowerCutError, AccordError:
         return False
     return True
 

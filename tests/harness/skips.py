@@ -9,11 +9,8 @@ from __future__ import annotations
 import os
 from collections.abc import Generator
 from dataclasses import dataclass
-from typing import TypeVar
 
 import pytest
-
-Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 
 @dataclass(frozen=True)
@@ -67,7 +64,7 @@ def is_allowed(test: str, message: str) -> bool:
     return any(test.startswith(each.tests) and each.message in message for each in ALLOWED)
 
 
-def refuse_skip(report: Report) -> Report:
+def refuse_skip[Report: (pytest.TestReport, pytest.CollectReport)](report: Report) -> Report:
     """Turn the report of a skip into a failure, if the run is strict and the skip is not listed."""
     is_strict = os.environ.get("STRICT", "") not in ("", "0")
     if (

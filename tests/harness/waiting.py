@@ -6,15 +6,13 @@ import asyncio
 import http.client
 import time
 from collections.abc import Callable
-from typing import Literal, TypeVar
-
-T = TypeVar("T")
+from typing import Literal
 
 TIMEOUT_S = 60.0  # Generous enough for a slow, busy machine.
 STEP_MIN_S, STEP_MAX_S = 0.01, 0.2
 
 
-def until(
+def until[T](
     condition: Callable[[], T | Literal[False] | None],
     what: str | Callable[[], str] = "the condition",
     timeout_s: float = TIMEOUT_S,

@@ -45,7 +45,7 @@ class Backend:
             await writer.drain()
             if self.answer:
                 writer.close()
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             writer.close()
 
     @asynccontextmanager

@@ -210,7 +210,7 @@ class PeerPair:
     def attempt(self, by_us: bool, number: int) -> None:
         try:
             self.say(by_us, number, last=True)
-        except (H2ClosedError, NoSuchStreamError):
+        except H2ClosedError, NoSuchStreamError:
             self.cut.add(number)  # One of the peers has reset the stream.
 
 

@@ -33,7 +33,7 @@ def test_an_accepted_expression_matches_what_it_matches_in_python(
         try:
             with warnings.catch_warnings(action="error"):
                 reference, regex = re.compile(source), compile_regex(source)
-        except (re.error, Warning, ValueError):
+        except re.error, Warning, ValueError:
             continue
         combined = RegexSet([source])
         for path in paths:

@@ -6,10 +6,9 @@ import json
 from collections.abc import Iterator
 from dataclasses import MISSING, fields, is_dataclass
 from types import UnionType
-from typing import Any, Literal, get_args, get_origin, get_type_hints
+from typing import Any, Literal, get_args, get_origin, get_type_hints, is_typeddict
 
 import pytest
-from typing_extensions import is_typeddict
 
 from lb.admin.explain.plugin_dry_run import DryRunJob, DryRunResult
 from lb.certificates.order import order_messages as order

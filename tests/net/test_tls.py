@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import datetime
+import os
 import ssl
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -54,7 +57,7 @@ def home_made() -> tuple[bytes, bytes]:
 
 @pytest.fixture
 def strict(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make each new context as strict as Python 3.13's default one."""
+    """Make each new context as strict as Python's default one."""
     make: Callable[..., ssl.SSLContext] = ssl.SSLContext.__new__
 
     def made(*terms: Any) -> ssl.SSLContext:
@@ -95,3 +98,35 @@ def test_home_made_ca_is_trusted(context: Callable[[bytes, Path], ssl.SSLContext
 
     with pytest.raises(ssl.SSLCertVerificationError):
         shake_hands(context(home_made()[0], tmp_path), pair)
+
+
+POLICY = """\
+openssl_conf = init
+[init]
+ssl_conf = ssl
+[ssl]
+system_default = policy
+[policy]
+CipherString = ECDHE-RSA-AES256-GCM-SHA384:@SECLEVEL=3
+"""
+DESCRIBE_CLIENT = """
+from lb.net.tls import client_context
+context = client_context()
+print(context.security_level, *(each["name"] for each in context.get_ciphers() if "TLS_" not in each["name"]))
+"""
+
+
+def describe_client(openssl_config: Path) -> list[str]:
+    """Return a client's security level and TLS 1.2 suites. OpenSSL reads its config once per process."""
+    environ = {**os.environ, "OPENSSL_CONF": str(openssl_config)}
+    return subprocess.check_output([sys.executable, "-c", DESCRIBE_CLIENT], env=environ, text=True).split()
+
+
+def test_client_offers_the_suites_of_older_backends() -> None:
+    assert {"ECDHE-RSA-AES128-SHA", "AES128-GCM-SHA256"} <= set(describe_client(Path(os.devnull)))
+
+
+def test_client_follows_the_policy_of_the_system(tmp_path: Path) -> None:
+    (tmp_path / "openssl.cnf").write_text(POLICY)
+
+    assert describe_client(tmp_path / "openssl.cnf") == ["3", "ECDHE-RSA-AES256-GCM-SHA384"]

@@ -74,13 +74,13 @@ def jwk(kind: str, kid: str | None, **more: Any) -> dict[str, Any]:
 def token(
     claims: dict[str, Any] | None = None, kind: str = "RSA", algorithm: str = "RS256", **head: Any
 ) -> str:
-    return str(jwt.encode(resolve_times(claims), private_key(kind), algorithm, headers=head))
+    return str(jwt.encode(resolve_times(claims), jwt.Key.load(private_key(kind), algorithm), headers=head))
 
 
-def secret_token(claims: dict[str, Any] | None = None, **how: Any) -> str:
+def secret_token(claims: dict[str, Any] | None = None, algorithm: str = "HS256", **how: Any) -> str:
     # Sign the claims without validating them, as a faulty issuer might.
     written = json.dumps(resolve_times(claims)).encode()
-    return str(jwt.PyJWS().encode(written, SECRET, **{"algorithm": "HS256", **how}))
+    return str(jwt.PyJWS().encode(written, jwt.Key.load(SECRET, algorithm), **how))
 
 
 def make_plugin(bench: FakeContext | None = None, **config: Any) -> Plugin[Any]:

@@ -78,7 +78,7 @@ def test_hmac_algorithms_are_verified(algorithm: str) -> None:
     plugin = make_plugin(algorithms=[algorithm])
 
     assert status(plugin, secret_token(algorithm=algorithm)) == 200
-    wrong = jwt.encode(resolve_times({}), "t" * 64, algorithm)
+    wrong = jwt.encode(resolve_times({}), jwt.Key.load("t" * 64, algorithm))
     assert rejection_reason(plugin, wrong) == "the signature is invalid"
 
 
@@ -141,7 +141,7 @@ def test_claims_are_validated(config: dict[str, Any], claims: dict[str, Any], ex
 
 
 def test_token_without_expiry_is_refused_unless_allowed() -> None:
-    endless = jwt.encode({"sub": "alice"}, SECRET, "HS256")
+    endless = jwt.encode({"sub": "alice"}, jwt.Key.load(SECRET, "HS256"))
 
     assert rejection_reason(make_plugin(), endless) == "a required claim is missing"
     assert status(make_plugin(require=[]), endless) == 200
@@ -428,7 +428,7 @@ def test_tokens_of_one_user_do_not_evict_those_of_others(monkeypatch: pytest.Mon
 )
 def test_padded_claim_stays_distinct_from_the_plain_one(claim: object, header: str) -> None:
     plugin = make_plugin(algorithms=["HS256"], claims={"name": "x-user"})
-    signed = jwt.encode(resolve_times({"name": claim}), SECRET, "HS256")
+    signed = jwt.encode(resolve_times({"name": claim}), jwt.Key.load(SECRET, "HS256"))
 
     sent = call(plugin, f"GET /\nAuthorization: Bearer {signed}").sent
 

@@ -7,10 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import TypeVar
 
 ROOT = Path(__file__).resolve().parents[2]
-Node = TypeVar("Node", bound=ast.AST)
 
 
 @dataclass(frozen=True)
@@ -97,7 +95,7 @@ def all_nodes(source: Source) -> tuple[ast.AST, ...]:
     return tuple(ast.walk(source.tree))
 
 
-def nodes(source: Source, kind: type[Node]) -> Iterator[Node]:
+def nodes[Node: ast.AST](source: Source, kind: type[Node]) -> Iterator[Node]:
     """Return a file's syntax nodes of one kind."""
     return (node for node in all_nodes(source) if isinstance(node, kind))
 

@@ -28,8 +28,9 @@ TOOLS = [
     for each in group
     if isinstance(each, str)
 ]
-WITHOUT_ACCORD = ("audit.txt", "tools.txt")  # These environments do not have Accord installed.
+WITHOUT_ACCORD = ("audit.txt", "rattler.txt", "tools.txt")  # These environments do not have Accord installed.
 UNTESTED = "older versions have not been tested"
+NO_WHEEL = "older versions have no wheel for Python 3.14"
 # Package -> its lowest acceptable version, and the reason.
 # Run `make -f tools/Makefile oldest audit` after a change.
 LOWEST = {
@@ -42,24 +43,23 @@ LOWEST = {
     "click": ("8.4", "older versions lack the generic ParamType"),
     "cryptography": ("50", "older versions have security advisories"),
     "dnspython": ("2.9", "Accord relies on it to verify the signature of a DNS update's response"),
-    "google-crc32c": ("1.6", UNTESTED),
-    "google-re2": ("1.1.20240702", UNTESTED),
+    "google-crc32c": ("1.8", NO_WHEEL),
+    "google-re2": ("1.1.20251105", NO_WHEEL),
     "hatchling": ("1.27", "1.25 cannot read the list in license-files"),
     "httptools": ("0.8", "older versions refuse a tab next to the value of Content-Length"),
-    "isal": ("1.7", UNTESTED),
+    "isal": ("1.8", NO_WHEEL),
     "kazoo": ("2.11", "Accord relies on it to pass the server's name for a TLS connection"),
     "librt": ("0.17", "code that mypy 2.5 has compiled needs it"),
     "orjson": ("3.11.6", "older versions have a security advisory"),
     "prometheus-client": ("0.21", UNTESTED),
     "pydantic": ("2.12", "an upgrade needs the `extra` argument of model_validate"),
-    "pyjwt": ("2.13", "older versions have security advisories"),
+    "pyjwt": ("2.16", "Accord uses jwt.Key, which replaces the deprecated raw keys"),
     "redis": ("5.1", UNTESTED),
     "requests": ("2.32.4", UNTESTED),
-    "tomli": ("2.3.2", UNTESTED),
-    "typing-extensions": ("4.14", UNTESTED),
-    "uvloop": ("0.21", UNTESTED),
-    "xxhash": ("3.5", UNTESTED),
-    "zstandard": ("0.23", UNTESTED),
+    "tomli": ("2.5", "2.3 lacks TOML 1.1, and 2.4 has not been tested"),
+    "uvloop": ("0.22.1", NO_WHEEL),
+    "xxhash": ("3.5.1", NO_WHEEL),
+    "zstandard": ("0.24", NO_WHEEL),
 }
 
 

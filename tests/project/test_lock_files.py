@@ -251,13 +251,13 @@ def test_build_tools_are_resolved_only_if_source_builds_are_allowed(
 @pytest.mark.parametrize("unpinned", [[], ["libnew==1.0[build=h0_0,sha256=00]"]], ids=["whole", "cut"])
 def test_python_is_installed_only_if_its_conda_pins_are_complete(tmp_path: Path, unpinned: list[str]) -> None:
     """This micromamba prints the plan of a dry run, and otherwise only creates a file."""
-    pins = json.loads((ROOT / "requirements/conda.json").read_text())["linux-64"]["3.13"]
+    pins = json.loads((ROOT / "requirements/conda.json").read_text())["linux-64"]["3.14"]
     pin = re.compile(r"(?P<name>.+)==(?P<version>.+)\[build=(?P<build>.+),sha256=(?P<sha256>.+)\]")
     packages = [match.groupdict() for match in pin.finditer("\n".join([*pins, *unpinned]))]
     (tmp_path / "plan").write_text(json.dumps({"actions": {"LINK": packages}}))
     script = f'cd {tmp_path}; case "$*" in *--dry-run*) cat plan ;; *--no-deps*) touch installed ;; esac'
     write_programs(tmp_path, {"micromamba": script})
-    code = "from architectures import ARCHITECTURES; ARCHITECTURES['x86_64'].install_python('3.13', 'unused')"
+    code = "from architectures import ARCHITECTURES; ARCHITECTURES['x86_64'].install_python('3.14', 'unused')"
 
     result = subprocess.run(
         [*SCRIPT_PYTHON, "-c", code],

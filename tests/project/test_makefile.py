@@ -139,12 +139,24 @@ def test_first_commands_need_no_system_package_but_venv(tmp_path: Path, target: 
     assert set(re.findall(rf"{INSTALL} (\S+)", commands)) == {"venv"}
 
 
-def test_old_python_tests_fail_without_micromamba(tmp_path: Path) -> None:
-    make = MAKE.replace("make", str(shutil.which("make")), 1)
+def test_environment_of_an_old_python_is_recreated(tmp_path: Path) -> None:
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "pyvenv.cfg").touch()
+    disguise = "import sys; sys.version_info = (3, 11, 2)"
+    write_programs(tmp_path / "bin", {"python": f'exec {sys.executable} -c "{disguise}; $2"'})
 
-    output = shell(f"! PATH={tmp_path} {make} test-old-python OLD_PYTHON={tmp_path}/python")
+    assert f"-m venv {tmp_path}\n" in shell(f"make --dry-run {tmp_path}/pyvenv.cfg VENV={tmp_path}")
 
-    assert "Install micromamba" in output
+
+@pytest.mark.long("downloads Python")
+def test_missing_python_is_downloaded(tmp_path: Path) -> None:
+    version = (ROOT / ".python-version").read_text().strip()
+    write_programs(tmp_path, {f"python{version}": "exit 127"})
+    make = f"make {tmp_path}/venv/pyvenv.cfg VENV={tmp_path}/venv OWN_PYTHON={tmp_path}/own"
+
+    shell(f"env -u PYTHON -u MAKEFLAGS PATH={tmp_path}:/usr/bin:/bin {make}")
+
+    assert (tmp_path / "venv/bin/python").resolve() == tmp_path / f"own/bin/python{version}"
 
 
 def write_programs(directory: Path, scripts: dict[str, str]) -> None:

@@ -115,7 +115,7 @@ def test_packages_have_the_source_of_the_http3_binding_but_never_a_built_one(tmp
     run("cp", "--recursive", "--parents", *sources, *scripts, *others, tmp_path, cwd=ROOT)
     (tmp_path / "lb/net/quic.libs").mkdir()
     (tmp_path / "lb/net/quic.libs/libngtcp2.so.16").touch()
-    (tmp_path / "lb/net/quic.cpython-311-x86_64-linux-gnu.so").touch()
+    (tmp_path / "lb/net/quic.cpython-314-x86_64-linux-gnu.so").touch()
 
     run(sys.executable, "-m", "hatchling", "build", cwd=tmp_path)
 
@@ -194,6 +194,17 @@ def test_only_tested_compiler_versions_build_the_wheel() -> None:
     assert not mypy.specifier.contains("99.0")
 
 
+@pytest.mark.parametrize(("version", "cause"), [("3.11.2", "needs Python >=3.14"), ("3.15.1", "glibc 2.39")])
+def test_unsuitable_python_is_refused(monkeypatch: pytest.MonkeyPatch, version: str, cause: str) -> None:
+    monkeypatch.setattr("platform.python_version", lambda: version)
+    monkeypatch.setattr("platform.libc_ver", lambda: ("glibc", "2.36"))
+    monkeypatch.setenv("PATH", "")
+    monkeypatch.chdir(ROOT)
+
+    with pytest.raises(SystemExit, match=f"{cause}.*--python python3.14"):
+        get_requires_for_build_wheel()
+
+
 def test_build_dependencies_match_runtime_dependencies(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a wheel from pip's isolated build is slower than the benchmarked one."""
     monkeypatch.setenv("ACCORD_COMPILE", "1")
@@ -207,7 +218,6 @@ def test_build_dependencies_match_runtime_dependencies(monkeypatch: pytest.Monke
 
 def test_the_sdist_is_enough_to_build_from(built: Path, tmp_path: Path) -> None:
     with tarfile.open(the_one(built, "accord_lb-*.tar.gz")) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # From Python 3.11.4 on.
         archive.extractall(tmp_path)
     unpacked = the_one(tmp_path, "accord_lb-*")
 

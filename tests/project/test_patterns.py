@@ -1,6 +1,5 @@
 """
-Every regular expression in `lb/` and `plugins/` takes time linear in the length of its input,
-and means the same on every supported Python.
+Every regular expression in `lb/` and `plugins/` takes time linear in the length of its input.
 
 The patterns are found automatically, so a new one is checked without being listed. Inputs are
 generated from the pattern itself: the beginning of a string that it matches, then one part of that
@@ -23,7 +22,6 @@ from typing import Any, Final
 import pytest
 
 from harness.cost import cpu_seconds
-from project.possessive_groups import has_possessive_group
 
 ROOT: Final = Path(__file__).parents[2]
 SIZE: Final = 1500  # Characters of the inputs that are screened.
@@ -243,84 +241,3 @@ def test_named_nested_and_inline_patterns_are_found() -> None:
     assert found["[!-~]{1,128}"] == {"fullmatch"}
     assert any("GMT" in each for each in found)
     assert any("bytes=" in each for each in found)
-
-
-# Constructs that old Python releases match wrongly
-
-PIECE: Final = "%s"  # Stands for a part of a string that is only known at run time.
-ESCAPE_OR_CLASS: Final = re.compile(r"\\.|\[\^?\]?(?:\\.|[^]\\])*\]", re.DOTALL)
-# `()*+` is not a match, because lists of punctuation contain it.
-POSSESSIVE_GROUP_OR_PIECE: Final = re.compile(r"(?:(?<!\()\)|%[bs]|\{\w*\}(?!\+))(?:[*+?]|\{[^{}]*\})\+")
-ADVICE: Final = "Python before 3.11.5 matches these wrongly; write (?>(?:ab)*) instead of (?:ab)*+"
-
-
-def _template(node: ast.AST) -> str:
-    """Return the text of a string expression, with `PIECE` for each unknown part."""
-    match node:
-        case ast.Constant(str(text)):
-            return text
-        case ast.Constant(bytes(data)):
-            return data.decode("latin-1")
-        case ast.JoinedStr(parts):
-            return "".join(map(_template, parts))
-        case ast.BinOp(left, ast.Add(), right):
-            return _template(left) + _template(right)
-        case _:
-            return PIECE
-
-
-def possessive_groups_in(code: str) -> set[str]:
-    """Return the strings in Python code that put a possessive quantifier after a group or an unknown part."""
-    templates = {_template(node) for node in ast.walk(ast.parse(code))}
-    return {each for each in templates if POSSESSIVE_GROUP_OR_PIECE.search(ESCAPE_OR_CLASS.sub("x", each))}
-
-
-@pytest.mark.slow
-def test_no_compiled_pattern_has_a_possessive_group() -> None:
-    found = [
-        (source, pattern.pattern)
-        for source in SOURCES
-        for pattern, _ in patterns_in(ROOT / source)
-        if has_possessive_group(pattern)
-    ]
-
-    assert not found, ADVICE
-
-
-@pytest.mark.parametrize(
-    "source", ["(?:ab)*+", "(a)++", "x|(?=((?:ab){1,2}+))", "a*+", "[)*+]", "(?>(?:ab)*)"]
-)
-def test_a_possessive_group_is_detected(source: str) -> None:
-    assert has_possessive_group(re.compile(source)) == (source not in ("a*+", "[)*+]", "(?>(?:ab)*)"))
-
-
-def test_no_piece_of_a_pattern_has_a_possessive_group() -> None:
-    """This also covers the patterns that are put together at run time."""
-    paths = [path for directory in ("lb", "plugins") for path in (ROOT / directory).rglob("*.py")]
-    found = [
-        (path.name, text)
-        for path in paths
-        if re.search(r"[*+?}]\+", code := path.read_text())
-        for text in possessive_groups_in(code)
-    ]
-
-    assert not found, ADVICE
-
-
-@pytest.mark.parametrize(
-    ("code", "is_affected"),
-    [
-        (r'"(?:ab)*+"', True),
-        (r'b"(?:a[)]){0,%d}+" % depth', True),
-        (r'f"(?:a|b){{1,{count}}}+"', True),
-        (r'f"/{piece}++"', True),
-        (r'b"%b?+" % piece', True),
-        (r'"{}*+".format(piece)', True),
-        (r'piece + "*+"', True),
-        (r'"(?>(?:ab)*)"', False),
-        (r'r"\)++[)*+]*+a{2}+"', False),
-        (r'f"{piece}[ab]*+"', False),
-    ],
-)
-def test_a_possessive_group_in_a_piece_is_detected(code: str, is_affected: bool) -> None:
-    assert bool(possessive_groups_in(code)) == is_affected

@@ -86,7 +86,8 @@ def checkout(tmp_path: Path) -> Path:
     """Return a minimal checkout in which a release of `VERSION` has been built."""
     for name in ("packaging", "tools"):
         shutil.copytree(ROOT / name, tmp_path / name)
-    shutil.copy(ROOT / "Makefile", tmp_path)
+    for name in ("Makefile", ".python-version"):
+        shutil.copy(ROOT / name, tmp_path)
     for name, text in {
         "lb/__init__.py": f'__version__ = "{VERSION}"\n',
         "CHANGELOG.md": f"# Changelog\n\n## {VERSION}\n\n### Fixes\n\nNew notes.\n\n## 9.7.0\n\nOld notes.\n",

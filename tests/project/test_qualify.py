@@ -221,7 +221,7 @@ def test_concurrent_parts_have_their_own_ports_and_logs(checkout: Checkout) -> N
 def test_steps_are_strict_and_cannot_be_shortened(checkout: Checkout) -> None:
     (checkout.root / "out/first.sh").write_text('[ "$STRICT$SEED$MAKEFLAGS$RELEASE_PYTHONS" = 1 ]')
 
-    _, has_passed = checkout.run(QUALIFY, STRICT="0", SEED="1", MAKEFLAGS="n", RELEASE_PYTHONS="3.11")
+    _, has_passed = checkout.run(QUALIFY, STRICT="0", SEED="1", MAKEFLAGS="n", RELEASE_PYTHONS="3.14")
 
     assert has_passed
 

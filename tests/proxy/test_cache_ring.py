@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import mmap
 import os
 import signal
 import subprocess
@@ -10,14 +9,13 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from random import Random
-from typing import Any
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.waiting import until
-from lb.proxy.cache.ring import ALIGNMENT, CHECKSUM_BYTES, WAYS, Record, RecordRing, release_pages
+from lb.proxy.cache.ring import CHECKSUM_BYTES, WAYS, Record, RecordRing, release_pages
 from lb.support.linux import create_growable_memfd
 
 SIZE = 128 * 1024
@@ -132,23 +130,6 @@ def test_any_range_of_a_body_is_read_and_verified(data: st.DataObject) -> None:
         if start < end:
             ring._write(record.position + record.body_offset + end - 1, bytes([body[end - 1] ^ 1]))
             assert ring.read_body(record, start, end) is None
-
-
-def test_searches_stay_clear_of_the_end_of_the_memory(fd: int) -> None:
-    """`mmap.find` can crash early versions of Python 3.11, such as Debian 12's (CPython issue 105235)."""
-    ends = set[int]()
-
-    class RecordingMemory(mmap.mmap):
-        def find(self, *args: Any) -> int:
-            ends.add(args[2])
-            return self[:].find(*args)
-
-    ring = RecordRing(fd, SIZE)
-    ring._memory = RecordingMemory(fd, SIZE)
-    for key in range(100):
-        assert put(ring, key, 20_000)
-
-    assert SIZE - ALIGNMENT < max(ends) < SIZE
 
 
 class KilledError(Exception):

@@ -8,9 +8,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from aioquic._buffer import Buffer, BufferReadError
 from aioquic._crypto import CryptoError
-from aioquic.buffer import encode_uint_var
+from aioquic.buffer import Buffer, BufferReadError, encode_uint_var
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.connection import QuicConnection
 from aioquic.quic.events import (
@@ -130,7 +129,7 @@ class Peer:
     @property
     def close_code(self) -> int | None:
         """The error code with which the connection was closed, or None while it is open."""
-        event = self.quic._close_event
+        event = self.quic._closing_event
         return None if event is None else event.error_code
 
     def open(self, data: bytes, *, end: bool = True) -> int:

@@ -324,7 +324,7 @@ class Group:
             except UnknownOutcome:
                 self._count("unknown")
                 self.granted[1] += not keyed
-            except (NoQuorum, WriteNotStored):
+            except NoQuorum, WriteNotStored:
                 self._count("refused")
                 self.denied |= {key} if key else set()
             else:
@@ -367,7 +367,7 @@ class Group:
                     reply = await replica.propose(RenewLease(**common))
                     if reply.refusal is not None:
                         await replica.propose(PutBackend(**common, fields=BackendFields(ttl=TTL)))
-            except (NoQuorum, WriteNotStored, UnknownOutcome, RefusedError):
+            except NoQuorum, WriteNotStored, UnknownOutcome, RefusedError:
                 await pass_time(0.1)
                 continue
             self._count("renewed")
@@ -393,7 +393,7 @@ def run_drivers(seed: int) -> dict[str, int]:
         group = Group(seed)
         try:
             run_virtually(group.live())
-        except ExceptionGroup as errors:  # Python 3.11.2 wraps what `except*` raises once more.
+        except ExceptionGroup as errors:
             if violations := errors.subgroup(ViolationError):
                 raise violations.exceptions[0] from None
             raise

@@ -520,7 +520,7 @@ class Member:
         assert self.node is not None
         try:
             self.node.propose(data, ctx)
-        except (NotLeader, ProposalDropped):
+        except NotLeader, ProposalDropped:
             self._refuse(FailedCall(ctx, FailedCallOutcome.NOT_APPLIED, "refused"))
 
     def read(self, client: Client | LeasedBackend | Holder, attempt: int, key: str, term: int = 0) -> None:
@@ -536,7 +536,7 @@ class Member:
         assert self.node is not None
         try:
             self.node.read_index(ctx)
-        except (NotLeader, ProposalDropped):
+        except NotLeader, ProposalDropped:
             self._refuse(FailedCall(ctx, FailedCallOutcome.NOT_APPLIED, "refused"))
 
     def _answer_read(self, ctx: bytes, index: int) -> None:
@@ -617,7 +617,7 @@ class Member:
         assert self.node is not None
         try:
             self.node.transfer_leadership(to)
-        except (NotLeader, ProposalDropped):
+        except NotLeader, ProposalDropped:
             self._world.note(f"{self.number} does not hand over to {to}")
 
     def change(self, what: MemberChange, number: int) -> None:

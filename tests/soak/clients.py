@@ -87,7 +87,7 @@ class Client(threading.Thread):
         except TimeoutError:
             self._connection.close()
             return "timeout"
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             self._connection.close()
             return "closed"
 

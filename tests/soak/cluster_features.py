@@ -231,7 +231,7 @@ class ClusterFeatures:
         timeout_s = PURGE_TIMEOUT_S if self._has_outages else WAIT_TIMEOUT_S
         try:
             reply = desk.admin("/v1/cache/purges?wait=all", "POST", body={"path": path}, timeout=timeout_s)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return set()
         if reply.status >= 300:
             return set()

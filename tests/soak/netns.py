@@ -15,14 +15,11 @@ import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import TypeVar
 
 NEW_MOUNTS, NEW_NETWORK = 0x00020000, 0x40000000  # CLONE_NEWNS and CLONE_NEWNET of sched.h
 NEW_HOST_NAME = 0x04000000  # CLONE_NEWUTS
 NETWORK = "10.77.0"
 NOWHERE = "02:00:00:00:00:99"
-
-T = TypeVar("T")
 
 
 def isolate_process() -> None:
@@ -83,7 +80,7 @@ class MemberNamespace:
         self.within(lambda: _unshare(NEW_HOST_NAME))
         self.within(lambda: socket.sethostname(name))
 
-    def within(self, work: Callable[[], T]) -> T:
+    def within[T](self, work: Callable[[], T]) -> T:
         """Run `work` in this network namespace."""
         return self._thread.submit(work).result()
 

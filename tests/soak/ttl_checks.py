@@ -120,7 +120,7 @@ class FailoverClient(threading.Thread):
             connection.request(method, path, json.dumps(body or {}), fields)
             response = connection.getresponse()
             result = json.loads(response.read())
-        except (OSError, http.client.HTTPException, ValueError):
+        except OSError, http.client.HTTPException, ValueError:
             self._at = self.rng.choice(self._admin_endpoints)
             return None
         finally:

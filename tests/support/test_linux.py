@@ -35,6 +35,7 @@ def test_read_nowait_returns_only_complete_data(tmp_path: Path, offset: int) -> 
 
         assert data == (b"bcde" if supports_nowait(tmp_path) else None)
         assert linux.read_nowait(file.fileno(), 7, offset) is None
+        assert linux.read_nowait(file.fileno(), 0, 0) == b"" or not supports_nowait(tmp_path)
     assert linux.read_nowait(-1, 1, 0) is None
 
 

@@ -117,7 +117,7 @@ def _from_history(*arguments: str) -> bytes:
     """Return the output of Git. Without the history, skip the test, or fail in CI."""
     try:
         return subprocess.run(["git", *arguments], cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
-    except (FileNotFoundError, subprocess.CalledProcessError):
+    except FileNotFoundError, subprocess.CalledProcessError:
         reason = "a release's commit is missing, so its program cannot be tested; use a complete Git clone"
     if os.environ.get("CI"):
         pytest.fail(reason)

@@ -25,6 +25,7 @@ import pytest
 from _pytest.runner import runtestprotocol
 from hypothesis import Phase, given, settings, strategies
 
+from lb.support.linux import create_memfd
 from mutation.operators import Mutant
 
 EXAMPLES_MAX = 25  # For each Hypothesis test.
@@ -82,7 +83,7 @@ class Runner:
             if not tests:
                 self._report(mutant, False)
                 continue
-            progress = os.memfd_create("progress")
+            progress = create_memfd("progress")
             if (pid := os.fork()) == 0:
                 _finish_child(self._try, mutant, tests, progress)
             running[pid] = mutant, progress

@@ -28,7 +28,7 @@ def _client_context(protocol: str) -> ssl.SSLContext:
     # Browsers offer X25519. Some systems prefer P-384, which costs every server milliseconds.
     try:
         context.set_ecdh_curve("X25519")
-    except (ssl.SSLError, ValueError):  # Older versions of Python do not know the name.
+    except ssl.SSLError, ValueError:  # Older versions of Python do not know the name.
         context.set_ecdh_curve("prime256v1")
     return context
 

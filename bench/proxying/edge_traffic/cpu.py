@@ -20,7 +20,7 @@ from proxying.edge_traffic.browser import FORM, Script, grpc_script, http1_scrip
 from proxying.edge_traffic.client import CONNECT_BATCH, Client, close, connect, poll_until_done, run_scripts
 from proxying.edge_traffic.testbed import PROXY_CORE, Samples, Server, Testbed
 
-Rounds = Generator[int, None, None]
+Rounds = Generator[int]
 Workload = Callable[[Testbed, Server], Rounds]
 
 NO_PLUGINS = "no-plugins"  # The name of the instance with which a session or a site's rule is compared.

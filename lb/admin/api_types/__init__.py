@@ -9,8 +9,7 @@ nor the CLI spends startup time on them. `lb.admin.endpoints.openapi` imports th
 request for `/openapi.json`.
 
 Request bodies and peer calls are validated at runtime, so they name the real class, as in
-`request_bodies.Stop` and `api.routing.Request`. Before Python 3.12, pydantic can validate only the
-`TypedDict` of `typing_extensions`.
+`request_bodies.Stop` and `api.routing.Request`.
 """
 
 from importlib import import_module

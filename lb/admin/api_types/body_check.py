@@ -10,9 +10,19 @@ from __future__ import annotations
 
 from functools import cache
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Literal, Required, TypeVar, Union, cast, get_args, get_origin
-
-from typing_extensions import get_type_hints, is_typeddict
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Literal,
+    Required,
+    Union,
+    cast,
+    get_args,
+    get_origin,
+    get_type_hints,
+    is_typeddict,
+)
 
 from lb.admin.api_types.json_schema import AlsoAccepts
 from lb.admin.api_types.problem_details import BadRequest
@@ -28,10 +38,8 @@ _TYPE_NAMES: Final[dict[type, str]] = {
     dict: "an object",
 }
 
-T = TypeVar("T")
 
-
-def check_body(body: JsonDict, kind: type[T]) -> T:
+def check_body[T](body: JsonDict, kind: type[T]) -> T:
     """
     Return `body` as a `kind`, with whole floats such as `3.0` converted where an integer is declared.
 

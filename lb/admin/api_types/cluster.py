@@ -1,8 +1,6 @@
 """Responses about the cluster: its status, membership, recovery and config rollouts."""
 
-from typing import Annotated, Literal, NotRequired, get_args
-
-from typing_extensions import TypedDict
+from typing import Annotated, Literal, NotRequired, TypedDict, get_args
 
 from lb.admin.api_types.json_schema import SchemaKeywords
 from lb.admin.api_types.registry import (

@@ -1,9 +1,7 @@
 """Responses for the dashboard and `lb top`. The compatibility guarantee does not cover them."""
 
 from collections.abc import Sequence
-from typing import Literal, NotRequired
-
-from typing_extensions import TypedDict
+from typing import Literal, NotRequired, TypedDict
 
 from lb.admin.api_types.cluster import ClusterDetails
 from lb.admin.api_types.instance import Alarm, Certificate, InstanceSummary, TrafficProblems

@@ -1,8 +1,6 @@
 """Responses about one instance: its status, config, plugins, probes and errors."""
 
-from typing import Annotated, Literal, NotRequired, Required
-
-from typing_extensions import TypedDict
+from typing import Annotated, Literal, NotRequired, Required, TypedDict
 
 from lb.admin.api_types.cluster import ClusterSummary, Rollout
 from lb.admin.api_types.json_schema import SchemaKeywords

@@ -1,9 +1,7 @@
 """Request bodies. `body_check` rejects a request whose fields do not match its class."""
 
 from types import NoneType
-from typing import Annotated, Literal, Required
-
-from typing_extensions import TypedDict
+from typing import Annotated, Literal, Required, TypedDict
 
 from lb.admin.api_types.json_schema import AlsoAccepts, SchemaKeywords
 from lb.config.values import quantities

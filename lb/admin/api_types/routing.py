@@ -1,8 +1,6 @@
 """Responses that explain the routing of a hypothetical or a recent request."""
 
-from typing import NotRequired
-
-from typing_extensions import TypedDict
+from typing import NotRequired, TypedDict
 
 from lb.admin.api_types.registry import BackendHealth, BackendRole, BackendState, TrafficShare
 from lb.ipc.worker_reports import PathTime, TimedRecord, WorkerCacheState

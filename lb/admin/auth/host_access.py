@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.auth.register_token import insufficient_role_error
@@ -22,8 +21,6 @@ from lb.registry.commands import BackendCommand
 from lb.registry.host_backends import requested_hosts
 from lb.registry.host_commands import check_site_and_names
 from lb.support.error_text import did_you_mean, truncate_for_error
-
-CommandT = TypeVar("CommandT", bound=BackendCommand)
 
 
 def may_see_all_hosts(caller: Caller) -> bool:
@@ -66,7 +63,9 @@ def check_site_accepts(instance: ControllerApi, site: str, names: Sequence[str])
             raise ApiProblem("host-refused", f"{name} cannot be added to site {site}: {problem}")
 
 
-def authorize_host_labels(instance: ControllerApi, caller: Caller, command: CommandT) -> CommandT:
+def authorize_host_labels[CommandT: BackendCommand](
+    instance: ControllerApi, caller: Caller, command: CommandT
+) -> CommandT:
     """Check the names that a write to backends requests, and return it with its site and its limits."""
     site = instance.snapshot.host_rules.divided.get(command.upstream, "")
     names = list(dict.fromkeys(name for _, name in requested_hosts(command) if name)) if site else []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import orjson
 from aiohttp import web
@@ -61,7 +61,6 @@ CONFIG_KINDS: Final = frozenset({"reload", "rollout", "apply-file", "sync-file"}
 # The status shows these elsewhere, and the `rollout` change reports the result of the vote.
 HIDDEN_KINDS: Final = frozenset({"propose-rollout", "vote-on-rollout", "start", "ready", "open-primary"})
 DIGITS_MAX: Final = 40  # Maximum length of a number in a query.
-T = TypeVar("T")
 
 
 Views = Replies[BackendViews]
@@ -260,7 +259,7 @@ class ReadHandlers:
         answers = dict.fromkeys(views.received, True)
         return list(self._instance.cluster.member.unconfirmed(answers).unreachable)
 
-    def _respond_with_etag(self, data: T, revision: int) -> JsonResponse[T]:
+    def _respond_with_etag[T](self, data: T, revision: int) -> JsonResponse[T]:
         text = orjson.dumps(data).decode()
         return respond_encoded_json(text, 200, self._revision_headers(revision))
 

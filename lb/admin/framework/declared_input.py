@@ -8,7 +8,7 @@ Every other handler calls `read_body`, except that of a restore, whose backup ha
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Final
 
 from aiohttp import web
 
@@ -20,8 +20,6 @@ from lb.support.error_text import closest_match, truncate_for_error
 
 # The headers that hold a write back, and the key in `Operation.params` that declares each.
 CONDITIONAL_HEADERS: Final = {"If-Match": "if_match", "If-None-Match": "if_none_match"}
-
-T = TypeVar("T")
 
 
 @web.middleware
@@ -42,7 +40,7 @@ async def reject_undeclared_input(request: web.Request, handler: Handler) -> web
     return await handler(request)
 
 
-async def read_body(
+async def read_body[T](
     request: web.Request,
     kind: type[T],
     bytes_max: int = 0,

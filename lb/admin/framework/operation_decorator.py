@@ -13,13 +13,11 @@ import re
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import KW_ONLY, field
 from enum import StrEnum
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from aiohttp import web
 
 from lb.support.fast_dataclass import dataclass
-
-Handler = TypeVar("Handler", bound=Callable[..., Awaitable[web.StreamResponse]])
 
 UPSTREAM: Final = "/v1/upstreams/{upstream}"
 BACKEND: Final = UPSTREAM + "/backends/{backend}"
@@ -110,7 +108,7 @@ class Operation:
     summary: str = field(default="", init=False)
     returns: str = field(default="", init=False)
 
-    def __call__(self, handler: Handler) -> Handler:
+    def __call__[Handler: Callable[..., Awaitable[web.StreamResponse]]](self, handler: Handler) -> Handler:
         """Register `handler` for this operation, and take the summary from its docstring."""
         self.summary = " ".join((inspect.getdoc(handler) or "").partition("\n\n")[0].split())
         self.returns = handler.__annotations__["return"]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from time import monotonic
-from typing import Annotated, Any, Final, Generic, TypeVar
+from typing import Annotated, Any, Final
 
 from aiohttp import web
 from pydantic import Field
@@ -30,8 +30,6 @@ REFRESH_MIN_S: Final = 0.9  # Clients poll once per second.
 REFRESH_MAX_S: Final = 10.0
 REFRESH_PER_OBJECT_S: Final = 0.01
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
 class MemberFigures:
@@ -51,7 +49,7 @@ class GetHistory(Call[HistoryReport], method="traffic_history"):
     """Get a member's traffic history."""
 
 
-class SharedResult(Generic[T]):
+class SharedResult[T]:
     """The result of a computation, which callers share while it is recent enough for them."""
 
     def __init__(self) -> None:
@@ -126,7 +124,7 @@ class ClusterFigures:
         """Return the current statistics of the instances that a request selects."""
         return await self.stats(self.selection(request), fresh=True)
 
-    async def with_upstream_stats(
+    async def with_upstream_stats[T](
         self, request: web.Request, upstream: str, work: Callable[[TrafficStats], T]
     ) -> T:
         """Run `work` in a thread on `fresh_stats`, which may cover only the backends of `upstream`."""
@@ -196,7 +194,7 @@ class ClusterFigures:
         return await run_in_thread(lambda: merge_histories(_select(replies, selection)))
 
 
-def _select(replies: Replies[T], selection: str) -> Replies[T]:
+def _select[T](replies: Replies[T], selection: str) -> Replies[T]:
     if selection == ALL_INSTANCES:
         return replies
     if selection in replies.received:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
 from time import monotonic
-from typing import Final, TypeVar
+from typing import Final
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
@@ -44,8 +44,6 @@ UNKNOWN_PROXIES: Final = "lb_untrusted_forwarded_total", "listener", "proto"
 # Minimum fraction of requests, so that one client forging the header raises no alarm.
 UNKNOWN_FRACTION: Final = 0.5
 
-T = TypeVar("T")
-
 
 class RecentStats:
     """
@@ -71,7 +69,7 @@ class RecentStats:
         """Take the next sample, which moves the window forward."""
         self._samples = (*self._samples[-WINDOW_SAMPLES:], CounterSample(monotonic(), reading).as_baseline())
 
-    async def upstream_stats(self, upstream: str, work: Callable[[TrafficStats], T]) -> T:
+    async def upstream_stats[T](self, upstream: str, work: Callable[[TrafficStats], T]) -> T:
         """Run `work` in a thread, with current statistics that cover only the backends of one upstream."""
         reading = self._instance.read_counters().of_upstream(upstream)
         return await run_in_thread(lambda: work(self.stats(reading, upstream)))

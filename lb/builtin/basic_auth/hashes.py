@@ -55,7 +55,7 @@ def _check_argon2(hash_: str) -> None:
     argon2 = library("argon2", "argon2-cffi")
     try:
         cost = argon2.extract_parameters(hash_)
-    except (argon2.exceptions.InvalidHash, ValueError):
+    except argon2.exceptions.InvalidHash, ValueError:
         raise ValueError("the argon2 hash is incomplete") from None
     if cost.memory_cost * cost.time_cost > WORK_KIB_MAX:
         raise ValueError("verifying this argon2 hash would take too much memory or time")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Final, TypeVar
+from typing import Final
 
 from lb.http.header_lists import LIST_ITEMS_MAX
 from lb.http.headers import Headers
@@ -13,8 +13,6 @@ CACHE_SIZE: Final = 512  # Memoised Accept-Encoding and Content-Type values.
 CACHE_KEY_CHARS_MAX: Final = 256
 EVENT_STREAM: Final = "text/event-stream"
 _QUALITY: Final = re.compile(r"q=(0(?:\.\d{0,3})?|1(?:\.0{0,3})?)", re.IGNORECASE)
-
-T = TypeVar("T")
 
 
 class Negotiator:
@@ -54,7 +52,7 @@ class Negotiator:
         return _memoise(self._type_cache, content_type, is_listed)
 
 
-def _memoise(cache: dict[str, T], key: str, value: T) -> T:
+def _memoise[T](cache: dict[str, T], key: str, value: T) -> T:
     if len(key) <= CACHE_KEY_CHARS_MAX:
         memoise(cache, key, value, CACHE_SIZE)
     return value

@@ -10,7 +10,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Callable
-from typing import Any, Final, Generic, Protocol, TypeVar, cast
+from typing import Any, Final, Protocol, cast
 
 from lb.http1.reuse import REUSE_DELAY_S
 from lb.net.container_gate import RESEND_S, WAIT_S_MAX
@@ -21,11 +21,8 @@ from lb.support.waiters import Waiters
 
 NEXT_ADDRESS_DELAY_S: Final = 0.25  # RFC 8305 5
 
-C = TypeVar("C")
-C_co = TypeVar("C_co", covariant=True)
 
-
-class Pool(Protocol[C_co]):
+class Pool[C_co](Protocol):
     """The owner of the connections, which are asyncio protocols."""
 
     def create_connection(self) -> C_co:
@@ -41,7 +38,7 @@ class Pool(Protocol[C_co]):
         ...
 
 
-class Connector(Generic[C]):
+class Connector[C]:
     """
     Resolves the name of one service, and connects to it.
 

@@ -32,6 +32,6 @@ def read_partial_success(body: bytes, count: int) -> tuple[int, str]:
         partial = json.loads(body)["partialSuccess"]
         rejected = int(partial.get("rejectedSpans") or 0)  # A 64-bit integer is usually a string.
         message = str(partial.get("errorMessage") or "")
-    except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError):
+    except ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError:
         return 0, ""
     return min(max(rejected, 0), count), " ".join(message[:MESSAGE_CHARS_MAX].split())

@@ -142,7 +142,7 @@ class DnsLookup:
                 )
             try:
                 location = self._find_zone_of_record(target)
-            except (DnsChallengeError, dns.exception.DNSException):
+            except DnsChallengeError, dns.exception.DNSException:
                 if like_wildcard:  # Some servers match a wildcard against only one label.
                     return location
                 raise

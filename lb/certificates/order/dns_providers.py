@@ -149,7 +149,7 @@ def _call_cloudflare(token: str, method: str, path: str, **arguments: Any) -> An
         if body["success"] or not problems.keys().isdisjoint(CLOUDFLARE_DUPLICATE_CODES):
             return body.get("result")
         detail = "; ".join(f"{message} (code {code})" for code, message in problems.items())
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except ValueError, LookupError, TypeError, AttributeError:
         detail = "the body is not an API response"
     detail = detail.replace(token, "***")[:QUOTED_CHARS_MAX]
     raise DnsChallengeError(f"{CLOUDFLARE_API} returned {response.status_code} for {method} {path}: {detail}")

@@ -172,7 +172,7 @@ class RetryingAcmeHttpClient(client.ClientNetwork):
             if transient or response.ok:
                 raise unavailable(format_error(error)) from None
             raise
-        except (AttributeError, TypeError):  # The body is JSON, but not a problem document.
+        except AttributeError, TypeError:  # The body is JSON, but not a problem document.
             _raise_if_limited(response, errors.ClientError(response))
             kind = unavailable if transient else errors.Error
             raise kind(format_error(errors.ClientError(response))) from None
@@ -226,7 +226,7 @@ class AcmeClient(client.ClientV2):
         if self.replaces and isinstance(order := args[1], messages.NewOrder):
             try:
                 return super()._post(args[0], ReplacingOrder(**order, replaces=self.replaces), **kwargs)
-            except (errors.TimeoutError, CaLimitError):
+            except errors.TimeoutError, CaLimitError:
                 raise
             except errors.Error:
                 # CAs use different statuses if the certificate is already replaced (409), belongs
@@ -501,7 +501,7 @@ def fetch_renewal_info(request: msg.RenewalInfoRequest) -> msg.RenewalAdvice:
             return msg.RenewalAdvice(found, error.wait_s or ARI_ERROR_INTERVAL_S)
         except (errors.Error, RequestException) as error:
             found[name] = msg.Advice(error=format_error(error))
-        except (LookupError, TypeError, AttributeError, ValueError, OverflowError):
+        except LookupError, TypeError, AttributeError, ValueError, OverflowError:
             found[name] = msg.Advice(error="the response is not valid renewal information")
     return msg.RenewalAdvice(found)
 
@@ -522,7 +522,7 @@ def _validate_chain(chain: str, key: bytes, name: str) -> str:
     try:
         found = x509.load_pem_x509_certificates(chain.encode())
         names = found[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (ValueError, x509.ExtensionNotFound):
+    except ValueError, x509.ExtensionNotFound:
         raise errors.Error("the CA returned an invalid certificate") from None
     if name.lower() not in map(str.lower, names.get_values_for_type(x509.DNSName)):
         raise errors.Error("the CA returned a certificate for a different hostname")

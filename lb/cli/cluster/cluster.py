@@ -16,7 +16,6 @@ from lb.cli.cluster.cluster_status import (
 )
 from lb.cli.toolkit.admin_client import (
     AdminClient,
-    T,
     UnknownOutcomeError,
     api_path,
     resolve_admin_client,
@@ -392,7 +391,7 @@ def _revision_without(name: str) -> int | None:
     return None
 
 
-def _send_cluster_op(
+def _send_cluster_op[T](
     returns: type[T], method: str, path: str, body: dict[str, object] | None = None, *, retry: bool = True
 ) -> T:
     """Send a cluster operation with the longer timeout, and return the response body."""

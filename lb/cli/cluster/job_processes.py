@@ -117,7 +117,7 @@ class JobProcesses:
 def _try_signal(target: int, signum: int) -> bool:
     try:
         os.kill(target, signum)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True
 

@@ -78,7 +78,7 @@ class Guard:
         try:
             while not self._is_abandoned and self._connection.poll():
                 self._deadlines = self._connection.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             self._is_abandoned = True
 
 

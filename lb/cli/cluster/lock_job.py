@@ -76,7 +76,7 @@ class Job:
         try:
             self._connection.send(request)
             reply: int | OSError = self._connection.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             self.processes.kill()  # It may have started the command.
             raise OSError(errno.ECHILD, "the process that guards it has exited") from None
         if isinstance(reply, OSError):
@@ -99,7 +99,7 @@ class Job:
         if self._ended is None and self._connection.poll(timeout_s):
             try:
                 self._ended = self._connection.recv()
-            except (EOFError, ConnectionError):  # The kernel kills the command with its guard.
+            except EOFError, ConnectionError:  # The kernel kills the command with its guard.
                 self._ended = Ended(-signal.SIGKILL)
             self.processes.has_command = False
         self.processes.reap(self._guard)

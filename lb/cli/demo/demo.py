@@ -573,7 +573,7 @@ async def _send_request(method: str, port: int, path: str, host: str) -> bytes |
                 head, _, body = (await reader.read()).partition(b"\r\n\r\n")
             finally:
                 writer.close()
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return None
     return body if head.startswith(b"HTTP/1.1 2") else None
 

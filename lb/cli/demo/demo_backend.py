@@ -49,7 +49,7 @@ class DemoBackendProtocol(asyncio.Protocol):
         assert self._transport is not None
         try:
             self._parser.feed_data(data)
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+        except httptools.HttpParserError, httptools.HttpParserUpgrade:
             self._transport.close()
 
     def on_url(self, url: bytes) -> None:

@@ -219,7 +219,7 @@ def _read_baseline(active: api.ActiveConfig) -> Baseline | None:
         return None
     try:
         return from_dict(Baseline, active["baseline"]["state"])
-    except (KeyError, TypeError, ValueError, AttributeError):
+    except KeyError, TypeError, ValueError, AttributeError:
         return None
 
 

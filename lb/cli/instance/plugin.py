@@ -6,13 +6,13 @@ import asyncio
 import os
 import shlex
 import sys
-import tomllib
 from contextlib import redirect_stdout
 from pathlib import Path
 from time import perf_counter
 from typing import Any
 
 import click
+import tomli
 
 from lb.cli.toolkit.groups import SuggestingCommandGroup
 from lb.cli.toolkit.options import CONFIG_HELP, output_option
@@ -260,8 +260,8 @@ def _plugin_summary(code: dict[str, str], kind: str, name: str) -> str:
 
 def _parse_settings(text: str) -> dict[str, Any]:
     try:
-        return tomllib.loads(text.replace(";", "\n"))
-    except tomllib.TOMLDecodeError as error:
+        return tomli.loads(text.replace(";", "\n"))
+    except tomli.TOMLDecodeError as error:
         raise OperatorError(
             f"--settings is not valid TOML: {error}", "for example: 'rate = \"1/s\"'"
         ) from None

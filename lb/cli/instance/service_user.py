@@ -63,7 +63,7 @@ def owner_of(directory: str) -> ServiceUser | None:
     """Return the user that owns a directory, or None if that is root or unknown."""
     try:
         user = _from_passwd(pwd.getpwuid(os.stat(directory).st_uid))
-    except (OSError, KeyError):
+    except OSError, KeyError:
         return None
     return user if user.uid else None
 

@@ -82,7 +82,7 @@ def _wait_for_upgrade(instance: AdminClient, pid: int, previous: api.UpgradeStat
     def is_finished() -> bool:
         try:
             data = instance.get(api.Status, "/v1/status")
-        except (UnreachableError, ApiProblemError):
+        except UnreachableError, ApiProblemError:
             return False
         attempt = data["upgrade"]
         if attempt and attempt["state"] != "failed":

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from textwrap import wrap
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from lb.admin import api_types as api
 from lb.cli.toolkit.admin_client import api_path
@@ -29,7 +29,6 @@ TOTAL_COUNTERS: Final = "requests", "errors", "retries", "ejections"
 ESCAPE: Final = "\x1b"
 
 RowKey = tuple[str, str]  # (upstream, backend key), or ("", client).
-Row = TypeVar("Row")
 ApiAction = tuple[str, str, api.BackendSpec | None, str]  # (method, path, body, success message)
 
 
@@ -41,7 +40,7 @@ class Line(NamedTuple):
     row: RowKey | None = None
 
 
-class Column(NamedTuple, Generic[Row]):
+class Column[Row](NamedTuple):
     """
     A table column. If space is short, the highest `drop_priority` is dropped first; priority 0 never
     is.
@@ -284,7 +283,7 @@ class TopViewState:
         return "PATCH", path, {"state": "active"}, f"{name} is active"
 
 
-class _TableLayout(Generic[Row]):
+class _TableLayout[Row]:
     """Selects the columns that fit next to the names and the problem text."""
 
     def __init__(self, columns: Sequence[Column[Row]], rows: list[tuple[str, str]], width: int) -> None:

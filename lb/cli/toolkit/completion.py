@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from lb.admin import api_types as api
-from lb.cli.toolkit.admin_client import AdminClient, T, api_path, resolve_admin_client
+from lb.cli.toolkit.admin_client import AdminClient, api_path, resolve_admin_client
 from lb.cli.toolkit.options import META_PREFIX
 from lb.errors import AccordError
 from lb.support.sanitize import sanitize
@@ -33,7 +33,7 @@ def _make_completer(names: Callable[[AdminClient, click.Context], Iterable[str]]
     return complete
 
 
-def _fetch(instance: AdminClient, returns: type[T], path: str, **query: str) -> T:
+def _fetch[T](instance: AdminClient, returns: type[T], path: str, **query: str) -> T:
     return instance.request(returns, "GET", path, query=query, timeout_s=COMPLETION_TIMEOUT_S).data
 
 

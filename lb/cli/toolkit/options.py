@@ -10,13 +10,11 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
 from lb.support.duration import to_api_duration
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 META_PREFIX: Final = "lb.cli.kept."  # Prefix of the keys in click's `Context.meta`.
 QUERY_META_KEY: Final = "lb.cli.query"
@@ -42,7 +40,7 @@ def wait_deadline() -> float:
     return float(meta.setdefault(META_PREFIX + "deadline", time.monotonic() + seconds))
 
 
-def option_stored_in_context(*names: str, **attrs: Any) -> Callable[[F], F]:
+def option_stored_in_context[F: Callable[..., Any]](*names: str, **attrs: Any) -> Callable[[F], F]:
     """Declare an option that is read with `get_option` instead of being passed to the command."""
 
     def store_value(ctx: click.Context, param: click.Parameter, value: Any) -> None:
@@ -51,7 +49,9 @@ def option_stored_in_context(*names: str, **attrs: Any) -> Callable[[F], F]:
     return click.option(*names, expose_value=False, callback=store_value, **attrs)
 
 
-def query_param_option(*names: str, expose: bool = False, **attrs: Any) -> Callable[[F], F]:
+def query_param_option[F: Callable[..., Any]](
+    *names: str, expose: bool = False, **attrs: Any
+) -> Callable[[F], F]:
     """
     Declare an option that `send_write_request` sends under its name. `expose` also passes it to the command.
     """
@@ -64,7 +64,7 @@ def query_param_option(*names: str, expose: bool = False, **attrs: Any) -> Calla
     return click.option(*names, expose_value=expose, callback=store_value, **attrs)
 
 
-def combine_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+def combine_options[F: Callable[..., Any]](*options: Callable[[Any], Any]) -> Callable[[F], F]:
     """Combine option decorators into one. The help lists them in the given order."""
 
     def decorate(command: F) -> F:

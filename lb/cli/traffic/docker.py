@@ -26,7 +26,7 @@ import click
 from aiohttp.http_exceptions import HttpProcessingError
 
 from lb.admin import api_types as api
-from lb.cli.toolkit.admin_client import AdminClient, ApiProblemError, T, api_path, resolve_admin_client
+from lb.cli.toolkit.admin_client import AdminClient, ApiProblemError, api_path, resolve_admin_client
 from lb.cli.toolkit.options import config_and_ca_options, output_option
 from lb.cli.toolkit.output import echo_err, print_result, print_table, wants_json
 from lb.discovery.container_labels import AddressPolicy, network_owner
@@ -456,7 +456,6 @@ class Registrar:
             await self._add(plan.add[0], plan.wanted[plan.add[0]])
         else:
             with suppress(TimeoutError):
-                # Python 3.11's `wait_for` ignores a cancellation that coincides with the event.
                 async with asyncio.timeout(due_in):
                     await self._watcher.changed.wait()
 
@@ -534,7 +533,7 @@ class Registrar:
                 echo_err(f"cannot remove {key[1]} from {key[0]}: {_describe(error)}")
         del self._registered[key]
 
-    async def _request(
+    async def _request[T](
         self, returns: type[T], method: str, path: str, body: api.BackendSpec | None = None
     ) -> T:
         """Send a request to each instance in turn, until one handles it. Return the response's JSON."""

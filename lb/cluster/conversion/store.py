@@ -115,7 +115,7 @@ async def _read_batches(journal: Journal, snapshot: StoredSnapshot) -> Batches:
                     if entry.position > position:
                         position = entry.position
                         batches += [(position, each) for each in decode_entry_batches(entry.data)]
-    except (EntriesCompacted, TimeoutError):
+    except EntriesCompacted, TimeoutError:
         raise StoreError(
             "cannot read the entries of the external store in order to convert them", "check the store's log"
         ) from None

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from enum import Enum
-from typing import TypeVar
 
 from lb.cluster.log.state_machine import AppliedEntry
 from lb.raft.messages import Entry, FailedCall, FailedCallOutcome, ProposalPosition
@@ -27,10 +26,9 @@ class AttemptOutcome(Enum):
 
 
 ProposalFuture = asyncio.Future[AppliedEntry | AttemptOutcome]
-T = TypeVar("T")
 
 
-def resolve_if_pending(future: asyncio.Future[T] | None, result: T) -> None:
+def resolve_if_pending[T](future: asyncio.Future[T] | None, result: T) -> None:
     """Resolve the future if there is one and it is still pending."""
     if future is not None and not future.done():
         future.set_result(result)

@@ -311,7 +311,7 @@ class RaftReplica:
                 async with asyncio.timeout_at(deadline):
                     if await future is None:
                         return
-            except (NotLeader, ProposalDropped):
+            except NotLeader, ProposalDropped:
                 pass
             except TimeoutError:
                 raise self._no_quorum_error() from None
@@ -343,7 +343,7 @@ class RaftReplica:
                     if not repeatable or self._loop.time() >= deadline:
                         raise unknown_outcome_error()
                 await self._wait_before_retry(deadline)
-        except (WriteNotStored, NoQuorum):
+        except WriteNotStored, NoQuorum:
             if maybe_applied:
                 raise unknown_outcome_error() from None
             raise
@@ -358,7 +358,7 @@ class RaftReplica:
         try:
             self._require_reachable_leader()
             self._run_on_core(lambda: attempt(ctx), immediately=False)
-        except (NotLeader, LeaderChanging):
+        except NotLeader, LeaderChanging:
             self._pending.discard(ctx)
             return AttemptOutcome.NOT_APPLIED
         except ProposalDropped as error:
@@ -532,7 +532,7 @@ class RaftReplica:
             self.halt(
                 "its consensus state is inconsistent", "report the traceback above, and restart this instance"
             )
-        except (NotLeader, ProposalDropped):
+        except NotLeader, ProposalDropped:
             raise  # These are normal rejections, which the caller handles.
         except Exception:
             # The state may be partly updated, so continuing would be unsafe.

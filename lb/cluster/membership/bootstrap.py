@@ -464,7 +464,7 @@ class Bootstrap:
             await self._cluster.peers.call(address, GetIdentity(), QUERY_TIMEOUT_S)
         except PeerRefused as error:
             return error if error.code in (NOT_ADMITTED, REMOVED_MEMBER) else None
-        except (PeerUnreachable, PeerTimeout):
+        except PeerUnreachable, PeerTimeout:
             pass
         return None
 

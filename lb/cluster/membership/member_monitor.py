@@ -57,7 +57,7 @@ from lb.cluster.membership.watching import (
 )
 from lb.cluster.transport.connection import PeerRefused, PeerTimeout, PeerUnreachable
 from lb.cluster.transport.handshake import REMOVED_MEMBER
-from lb.cluster.transport.rpc import Call, R
+from lb.cluster.transport.rpc import Call
 from lb.raft.messages import NO_MEMBER
 from lb.registry.commands import Command, MoveMember, RaiseFeatureLevel, Reply, SetElection
 from lb.registry.revision_bump import BumpRevision
@@ -230,7 +230,7 @@ class MemberMonitor:
 
         return list(filter(is_due, self._other_members()))
 
-    async def _call(self, member: Member, request: Call[R], seconds: float = POLL_INTERVAL_S) -> R | None:
+    async def _call[R](self, member: Member, request: Call[R], seconds: float = POLL_INTERVAL_S) -> R | None:
         """Return a member's reply, or None if the call fails."""
         if (peers := self._cluster.peers) is not None:
             with suppress(PeerRefused, PeerUnreachable, PeerTimeout):

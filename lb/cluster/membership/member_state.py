@@ -10,7 +10,7 @@ from lb.cluster.log.replica import Replica
 from lb.cluster.membership.confirmation import StopRecords, Unconfirmed
 from lb.cluster.membership.member_identity import IdentityAndLogFiles, MemberIdentity
 from lb.cluster.transport.peers import PeerTransport
-from lb.cluster.transport.rpc import Call, R, Replies
+from lb.cluster.transport.rpc import Call, Replies
 from lb.config.sections.schema import Cluster
 from lb.registry.state import Registry
 from lb.support.fast_dataclass import dataclass
@@ -27,10 +27,10 @@ class HaltReason:
 class LocalMember(Protocol):
     """What the admin API may do with this instance's member. `ClusterMember` documents the methods."""
 
-    async def ask_all(self, request: Call[R], own: Awaitable[R], seconds: float = ...) -> Replies[R]:
+    async def ask_all[R](self, request: Call[R], own: Awaitable[R], seconds: float = ...) -> Replies[R]:
         """Ask every member, including this instance, whose reply is `own`."""
 
-    async def ask_others(self, request: Call[R], seconds: float) -> Replies[R]:
+    async def ask_others[R](self, request: Call[R], seconds: float) -> Replies[R]:
         """Ask every other member."""
 
     def unconfirmed(self, answers: Mapping[str, bool] | None = None) -> Unconfirmed:

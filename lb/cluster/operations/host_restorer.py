@@ -66,7 +66,7 @@ class HostRestorer:
                 self._pending = pending = await asyncio.to_thread(self._save, first, batches, before)
                 try:
                     reply = await self._store.propose(first)
-                except (NoQuorum, WriteNotStored, RefusedError):
+                except NoQuorum, WriteNotStored, RefusedError:
                     await self._forget()
                     raise
                 if reply.refusal is not None:

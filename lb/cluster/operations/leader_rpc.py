@@ -16,7 +16,7 @@ from lb.cluster.membership import calls
 from lb.cluster.membership.leader_tasks import LeaderTasks
 from lb.cluster.transport.connection import PeerRefused, PeerTimeout, PeerUnreachable
 from lb.cluster.transport.peers import MALFORMED_REPLY
-from lb.cluster.transport.rpc import Call, Done, R
+from lb.cluster.transport.rpc import Call, Done
 from lb.errors import AccordError
 from lb.raft.messages import NO_MEMBER
 from lb.registry.commands import RenewLease
@@ -40,7 +40,7 @@ class LeaderRpc:
             calls.TransferLeadership.handled_by(self._transfer),
         ]
 
-    async def call_leader(self, request: Call[R]) -> R:
+    async def call_leader[R](self, request: Call[R]) -> R:
         """
         Run a request on the leader, and return its reply.
 

@@ -97,7 +97,7 @@ class EtcdJournal:
         kvs = await self._range(key=self._key("head"))
         return int(kvs[0]["mod_revision"]) if kvs else 0
 
-    async def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
+    async def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry]]:
         while True:
             page, revision = await self._read_page(start)
             if page:
@@ -127,7 +127,7 @@ class EtcdJournal:
             raise EntriesCompacted
         return page, int(response["header"]["revision"])
 
-    async def _watch(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
+    async def _watch(self, start: int) -> AsyncGenerator[Sequence[JournalEntry]]:
         """Yield entries from revision `start` on. Return when a new range read is needed."""
         request = {**self._entries_key_range(), "start_revision": str(start), "filters": ["NODELETE"]}
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CALL_TIMEOUT_S)
@@ -151,7 +151,7 @@ class EtcdJournal:
                         page += [_decode_entry(event["kv"]) for event in result.get("events", ())]
                     if page:
                         yield page
-        except (aiohttp.ClientError, TimeoutError, OSError, ValueError):
+        except aiohttp.ClientError, TimeoutError, OSError, ValueError:
             self._rotate_server()
 
     async def trim(self, position: int) -> None:

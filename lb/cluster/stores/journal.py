@@ -76,7 +76,7 @@ class Journal(Protocol):
         `name` is unique except on a retry, which may store the entry at two positions.
         """
 
-    def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
+    def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry]]:
         """
         Yield pages of entries indefinitely, beginning with the one at `start` (0 for all).
 

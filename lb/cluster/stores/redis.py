@@ -90,7 +90,7 @@ class RedisJournal:
         found = await self._call(self._redis.xrevrange(self._log, count=1))
         return _parse_position(found[0][0]) if found else 0
 
-    async def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
+    async def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry]]:
         if start:
             first = await self._read_entries(start, 1)
             if not first or first[0].position != start:

@@ -166,7 +166,7 @@ class ZooKeeperJournal:
             count = await self._count_entries_ever_created(epoch)
         return epoch * EPOCH_SIZE + count if count else 0
 
-    async def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
+    async def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry]]:
         # Positions start at 1, so `number` is the next entry's.
         epoch, number = divmod(start, EPOCH_SIZE)
         if start:
@@ -267,7 +267,7 @@ class ZooKeeperJournal:
                 await self._call("set", f"{self._root}/snapshot", manifest, replaces - 1)
             else:
                 await self._call("create", f"{self._root}/snapshot", manifest)
-        except (zk.BadVersionError, zk.NodeExistsError):
+        except zk.BadVersionError, zk.NodeExistsError:
             await self._delete_znodes([self._chunk_path(name, number) for number in range(len(chunks))])
             return False
         await self._delete_znodes([f"{self._root}/snapshots/{each}" for each in before])
@@ -326,7 +326,7 @@ class ZooKeeperJournal:
             raise StoreUnavailable(
                 f"{self._servers}: no response from ZooKeeper", "check that ZooKeeper is running"
             ) from None
-        except (zk.NoNodeError, zk.NodeExistsError, zk.BadVersionError):
+        except zk.NoNodeError, zk.NodeExistsError, zk.BadVersionError:
             raise
         except (*UNAVAILABLE_ERRORS, zk.KazooException) as error:
             raise self._to_store_error(error) from None

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import cache
-from typing import Any, ClassVar, Generic, Self, TypeVar, dataclass_transform, get_args
+from typing import Any, ClassVar, Self, dataclass_transform, get_args
 
 import orjson
 from pydantic import TypeAdapter, ValidationError
@@ -21,16 +21,13 @@ from lb.support.sanitize import sanitize
 
 FIELD_PATH_CHARS_MAX = 120
 
-T = TypeVar("T")
-R = TypeVar("R")
-
 
 class MalformedMessageError(AccordError):
     """A peer's message does not match its declared type."""
 
 
 @dataclass_transform(frozen_default=True)
-class Call(Generic[R]):
+class Call[R]:
     """
     The base class of requests. Each subclass becomes a frozen dataclass. `R` is its reply's type.
 
@@ -75,7 +72,7 @@ class Done:
 
 
 @dataclass(frozen=True, slots=True)
-class Replies(Generic[R]):
+class Replies[R]:
     """The results of calling several members, by name: a reply, or the reason that there is none."""
 
     received: dict[str, R]
@@ -92,7 +89,7 @@ def encode_message(message: object) -> bytes:
     return orjson.dumps(message, option=orjson.OPT_NON_STR_KEYS)
 
 
-def decode_message(kind: type[T], body: bytes) -> T:
+def decode_message[T](kind: type[T], body: bytes) -> T:
     """
     Decode and validate a peer's message of type `kind`.
 
@@ -104,7 +101,7 @@ def decode_message(kind: type[T], body: bytes) -> T:
         # pydantic's parser accepts NaN, infinity and integers of any size. The round trip leaves
         # only values that can be encoded again, for example in a response of the admin API.
         message: T = _validator(kind).validate_json(orjson.dumps(orjson.loads(body)), strict=True)
-    except (orjson.JSONDecodeError, orjson.JSONEncodeError):
+    except orjson.JSONDecodeError, orjson.JSONEncodeError:
         raise MalformedMessageError("it is not valid JSON") from None
     except ValidationError as error:
         first = error.errors()[0]

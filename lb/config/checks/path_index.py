@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator
-from typing import Generic, TypeVar
 
 from lb.http.routes.pattern_prefixes import common_start
 from lb.http.routes.route_patterns import normalise_path_pattern, parent_paths
-
-T = TypeVar("T")
 
 
 def directory_of(pattern: str | None) -> str:
@@ -19,7 +16,7 @@ def directory_of(pattern: str | None) -> str:
     return normal.removeprefix("=").rstrip("/")
 
 
-class PathIndex(Generic[T]):
+class PathIndex[T]:
     """Items by path pattern. Only the items of the same `scope`, such as a host, are found."""
 
     def __init__(self) -> None:

@@ -34,7 +34,7 @@ def _may_have_signed(issuer: x509.Certificate, leaf: x509.Certificate) -> bool:
     try:
         wanted = leaf.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier
         found = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value.digest
-    except (x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, ValueError):
+    except x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, ValueError:
         return True  # The name has to suffice.
     return wanted in (None, found)
 

@@ -40,6 +40,10 @@ _STRING: Final = re.compile(
     r"|'(?P<d>[^'\n]*)'",
     re.DOTALL,
 )
+# A multi-line string that starts on the line is included to its end, or its text could pass for a key.
+_REST_OF_LINE: Final = re.compile(
+    r'#[^\n]*|(?:"""(?:\\.|.)*?(?:"""|\Z)' r"|'''.*?(?:'''|\Z)|[^\n])*", re.DOTALL
+)
 _NON_SPACE: Final = re.compile(r"[^\s]")
 _QUANTITY: Final = re.compile(r'"[\d.]{1,6}(?:ms|[smhd%]|/[smhd]|[KMGT]i?B|B)"')
 # Keys that people often write by mistake, or in the wrong place, and whose values are paths or addresses.
@@ -89,7 +93,7 @@ def _is_non_secret_plugin_setting(
         for part in (*path[:depth], "use"):
             tree = tree[part]
         section = plugins[tree]
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return False
     return _is_non_secret_key(section, path[depth:], literal)
 
@@ -158,10 +162,11 @@ class _TomlMasker:
     def _begin_line(self) -> None:
         """Resynchronise after an unclosed bracket, whose error is reported on a later line."""
         self._copy_match_unmasked(_SPACE)
-        if "{" in self._brackets or _KEY.match(self._text, self._offset):
-            self._brackets.clear()
-        self._expects_value = bool(self._brackets)
-        header = _PLAIN_HEADER if self._brackets else _HEADER
+        if _KEY.match(self._text, self._offset):
+            while self._brackets[-1:] == ["["]:
+                self._brackets.pop()
+        self._expects_value = self._brackets[-1:] == ["["]
+        header = _PLAIN_HEADER if self._expects_value else _HEADER
         if self._copy_match_unmasked(header):
             self._brackets.clear()
 
@@ -213,8 +218,8 @@ class _TomlMasker:
         return True
 
     def _mask_rest_of_line(self) -> None:
-        end = self._text.find("\n", self._offset)
-        rest = self._text[self._offset : end if end >= 0 else None]
+        found = _REST_OF_LINE.match(self._text, self._offset)
+        rest = found[0] if found else ""
         mark = "#" if rest.startswith("#") else ""
         self._pieces.append(mark + _mask_with_stars(rest.removeprefix(mark)))
         self._offset += len(rest)

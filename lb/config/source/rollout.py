@@ -120,7 +120,7 @@ def read_rollout_file(path: Path) -> StoredRollout | None:
     """
     try:
         return StoredRollout.from_bytes(path.read_bytes())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, ValueError) as error:
         message = f"cannot read the rolled-out config: {error}"
@@ -168,7 +168,7 @@ def inline_includes(path: str, ancestors: tuple[str, ...] = (), top: str = "") -
     try:
         include = tomli.loads(text).get("include", [])
         rest, _ = strip_sections(text, ("include",))
-    except (ValueError, ScanError, RecursionError):
+    except ValueError, ScanError, RecursionError:
         return text
     patterns = include if isinstance(include, list) else [include]
     if not all(isinstance(pattern, str) for pattern in patterns):
@@ -202,7 +202,7 @@ def is_partial_config(path: str, main: str) -> bool:
         if os.path.realpath(path) not in map(os.path.realpath, included):
             return False
         shared = [tomli.loads(strip_local_sections(text)[0]) for text in (whole, inline_includes(path))]
-    except (OSError, ValueError, ScanError, RecursionError):
+    except OSError, ValueError, ScanError, RecursionError:
         return False
     return shared[0] != shared[1]
 

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from lb.config.source.toml_positions import Path
-
-T = TypeVar("T")
 
 
 class Origins:
@@ -27,7 +25,7 @@ class Origins:
                 return (*written, *path[length:])
         return path
 
-    def copy_to_generated_paths(self, values: Mapping[Path, T], tree: Mapping[str, Any]) -> dict[Path, T]:
+    def copy_to_generated_paths[T](self, values: Mapping[Path, T], tree: Mapping[str, Any]) -> dict[Path, T]:
         """Given `values` by written key path, return them by each path in `tree` that is a copy of it."""
         copies: dict[Path, list[Path]] = {}
         for generated, written in self._written.items() if values else ():
@@ -54,6 +52,6 @@ def _has_path(tree: Any, path: Path) -> bool:
     try:
         for part in path:
             tree = tree[part]
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return False
     return True

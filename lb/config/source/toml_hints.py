@@ -42,15 +42,13 @@ def _pasted_text_hint(rest: str) -> str:
 
 
 def _inline_table_hint(message: str, line: str, at: int) -> str:
-    before, rest = line[:at].rstrip(), line[at:].strip()
-    if not message.startswith(("Invalid initial character for a key", "Unclosed inline table")):
+    """Recognise a forgotten brace or comma, which the parser notices only on a later line."""
+    if line[:at].strip():
         return ""
-    if rest.startswith("}") and before.endswith(","):
-        return "remove the last comma: an inline table must be on one line, without a comma before its }"
-    if (not rest or rest.startswith("#")) and not before.startswith("["):
-        return (
-            "write { ... } on one line, including its closing brace, or use a [table] with a key on each line"
-        )
+    if message.startswith("Unclosed inline table"):
+        return "a { above is still open: add its }, or a comma after the previous value"
+    if message.startswith("Invalid initial character for a key") and line.startswith("[", at):
+        return "a { above is still open: add its }"
     return ""
 
 

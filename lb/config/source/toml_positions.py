@@ -34,6 +34,9 @@ _STRING = re.compile(
     re.DOTALL,
 )
 _SCALAR = re.compile(r"[^,\]}#\n]+")
+_NEWER_GAP = re.compile(r"[ \t]*+(?:[#\n]|,[ \t]*+[#\n}])")  # A line end or a final comma in an inline table.
+_ESCAPE = re.compile(r"\\(.)", re.DOTALL)
+_TIME_WITHOUT_SECONDS = re.compile(r"(?:[0-9-]{10}[Tt ])?[0-9]{2}:[0-9]{2}(?!:)")
 
 
 class Position(NamedTuple):
@@ -77,6 +80,13 @@ def scan_positions(text: str) -> Positions:
     scanner = _Scanner(text)
     scanner.scan_document()
     return scanner.positions
+
+
+def uses_toml_1_1(text: str) -> bool:
+    """Whether a text that `tomli` accepts has syntax that TOML 1.0 lacks."""
+    scanner = _VersionScanner(text.replace("\r\n", "\n"))
+    scanner.scan_document()
+    return scanner.has_newer_syntax
 
 
 def line_starts(text: str) -> list[int]:
@@ -217,3 +227,29 @@ def _unquote(name: str, offset: int) -> str:
     except tomli.TOMLDecodeError:
         raise ScanError("expected a key", offset) from None
     return value
+
+
+class _VersionScanner(_Scanner):
+    """Also notices the syntax that TOML 1.1 has added."""
+
+    has_newer_syntax = False
+
+    def _scan_items(self, closing: str, scan_item: Callable[[int], object]) -> None:
+        def note_gap(offset: int) -> None:
+            if closing == "}" and _NEWER_GAP.match(self._text, offset):
+                self.has_newer_syntax = True
+
+        def scan_item_and_gap(index: int) -> None:
+            scan_item(index)
+            note_gap(self._offset)
+
+        note_gap(self._offset + 1)
+        super()._scan_items(closing, scan_item_and_gap)
+
+    def _consume(self, pattern: re.Pattern[str]) -> str:
+        token = super()._consume(pattern)
+        if pattern is _STRING and token.startswith('"') and {"e", "x"} & set(_ESCAPE.findall(token)):
+            self.has_newer_syntax = True
+        if pattern is _SCALAR and _TIME_WITHOUT_SECONDS.match(token):
+            self.has_newer_syntax = True
+        return token

@@ -8,12 +8,14 @@ that does not know `{header:NAME}` takes it for plain text.
 from __future__ import annotations
 
 import re
-import tomllib
 from collections.abc import Iterator
 from typing import Any, Final
 
+import tomli
+
 from lb.config.sections.plugin_sections import iter_plugin_entries
 from lb.config.sections.schema import Config
+from lb.config.source.toml_positions import uses_toml_1_1
 from lb.config.validation.validate import non_empty_strings
 
 _LEVEL_2_PLUGINS: Final = ("header_filter", "redirect_map")
@@ -22,7 +24,7 @@ _LEVEL_2_PLACEHOLDER: Final = re.compile(r"\{(?:protocol|target|query|header:[^{
 
 def level_for_rollout(text: str, config: Config) -> int:
     """Return the feature level for a rollout's `text`, which has been loaded as `config`."""
-    return 2 if any(_uses_of_level_2(tomllib.loads(text), config)) else 1
+    return 2 if uses_toml_1_1(text) or any(_uses_of_level_2(tomli.loads(text), config)) else 1
 
 
 def _uses_of_level_2(tree: dict[str, Any], config: Config) -> Iterator[bool]:

@@ -18,7 +18,6 @@ from lb.config.values.value_types import AcceptScalarAsList, FileName, Flag, Nam
 os.environ["PYDANTIC_DISABLE_PLUGINS"] = "__all__"
 
 T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 # Common value types.
 String = Annotated[str, Text()]
@@ -50,7 +49,7 @@ class Section(BaseModel):
 _RESULTS_SLOT: Any = vars(Section)["__results__"]
 
 
-def cached_per_section(function: F) -> F:
+def cached_per_section[F: Callable[..., Any]](function: F) -> F:
     """
     Store a function's last result in the section that is its first argument.
 

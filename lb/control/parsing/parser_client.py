@@ -138,7 +138,7 @@ class ParserClient:
                 response = await self._read_response()
             # Thousands of upstreams take a second to decode, so keep that off the event loop.
             data = await asyncio.to_thread(json.loads, response)
-        except (OSError, ValueError, asyncio.IncompleteReadError):
+        except OSError, ValueError, asyncio.IncompleteReadError:
             raise _parser_died_error(_kill_and_read_stderr(process)) from None
         require_same_build(data["build"])  # Check this first, because the other fields may differ too.
         return await self._load_result(decode_message(data, ParseResult))

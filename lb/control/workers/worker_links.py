@@ -130,12 +130,12 @@ class WorkerConnections:
         for stream in self._streams.values():
             stream.send(link.ReadRelayRules())
 
-    async def query_all(self, query: link.WorkerQuery[link.Row]) -> list[link.Row]:
+    async def query_all[Row](self, query: link.WorkerQuery[Row]) -> list[Row]:
         """Query all workers, and return the concatenation of the lists that arrive in time."""
         if not self._streams or len(self._pending) >= QUERIES_MAX:
             return []
         number = next(self._query_ids)
-        results: list[link.Row] = []
+        results: list[Row] = []
         done = asyncio.get_running_loop().create_future()
         self._pending[number] = (set(self._streams), results, done)
         for stream in self._streams.values():

@@ -199,7 +199,7 @@ def target_path(target: bytes) -> str:
     """Return the normalised path of a request target, or "" if the target is invalid."""
     try:
         return normalise_path(target.partition(b"?")[0].decode("ascii"))
-    except (ClientError, UnicodeDecodeError):
+    except ClientError, UnicodeDecodeError:
         return ""
 
 

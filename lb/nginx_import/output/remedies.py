@@ -7,10 +7,11 @@ Each route has all the checks of its nginx location, so `skip` and `exposes` ope
 from __future__ import annotations
 
 import re
-import tomllib
 from copy import deepcopy
 from dataclasses import replace
 from typing import Final
+
+import tomli
 
 from lb.errors import ExitCode, OperatorError
 from lb.nginx_import.output.layout import Block, lay_out
@@ -67,8 +68,8 @@ def _settle_sites(draft: ConfigDraft, sites: set[SiteDraft]) -> list[Block]:
 
 def _strings(toml: str) -> list[str]:
     try:
-        value = tomllib.loads(f"value = {toml}")["value"]
-    except tomllib.TOMLDecodeError:
+        value = tomli.loads(f"value = {toml}")["value"]
+    except tomli.TOMLDecodeError:
         return []
     return value if isinstance(value, list) else [value]
 

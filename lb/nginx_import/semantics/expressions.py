@@ -138,7 +138,7 @@ def syntax_tree(pattern: str) -> Any:
         return None
     try:
         return _PARSER.parse(re.sub(r"\(\?<(?=\w)", "(?P<", pattern.replace(IGNORE_CASE, "")))
-    except (re.error, RecursionError, OverflowError):
+    except re.error, RecursionError, OverflowError:
         return None
 
 

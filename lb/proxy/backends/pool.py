@@ -15,7 +15,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from functools import partial
 from time import monotonic
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from lb.balance.retry import Failure
 from lb.model import HTTPS, Upstream
@@ -39,7 +39,6 @@ WARN_INTERVAL_S: Final = 60.0  # minimum interval between repeats of a warning
 TIMED_OUT: Final = "the upstream's timeouts.connect expired"
 
 
-A = TypeVar("A", bound=tls.AppProtocol)
 _NO_POLICY: Final = Upstream("")  # placeholder until `configure` is called
 
 
@@ -177,7 +176,7 @@ class Pool(ABC):
 
     # Called by pending connections.
 
-    def open_connection(
+    def open_connection[A: tls.AppProtocol](
         self, factory: Callable[[], A], pool_key: PoolKey, *, encrypt: bool = True
     ) -> asyncio.Task[tuple[asyncio.Transport, A]]:
         """
@@ -207,7 +206,7 @@ class Pool(ABC):
         """Whether a request that has no DNS answer for its container might still get an open connection."""
         return False
 
-    def _open_tls_connection(
+    def _open_tls_connection[A: tls.AppProtocol](
         self, factory: Callable[[], A], pool_key: PoolKey
     ) -> Coroutine[None, None, tuple[asyncio.Transport, A]]:
         assert self._context is not None, "internal error: backend TLS is not set up"

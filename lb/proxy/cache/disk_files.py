@@ -130,7 +130,7 @@ class CacheDirectory:
         """Open a body, and mark it as recently used. Return None if it is missing or has another length."""
         try:
             file = self._open_locked(name, os.O_RDONLY, length)
-        except (FileNotFoundError, BlockingIOError):  # The lock is refused during a removal.
+        except FileNotFoundError, BlockingIOError:  # The lock is refused during a removal.
             return None
         info = os.fstat(file.fd)
         if info.st_size != length or info.st_uid != os.geteuid():
@@ -143,7 +143,7 @@ class CacheDirectory:
         """Open a body of `length` bytes that may be incomplete. Return None if it is missing."""
         try:
             file = self._open_locked(name, os.O_RDONLY, length)
-        except (FileNotFoundError, BlockingIOError):
+        except FileNotFoundError, BlockingIOError:
             return None
         return file if os.fstat(file.fd).st_uid == os.geteuid() else None
 
@@ -402,7 +402,7 @@ class CacheDirectory:
         try:
             _set_lock(ledger, fcntl.F_WRLCK, name, 1)
             os.unlink(f"{self.path}/{name}")
-        except (BlockingIOError, FileNotFoundError):
+        except BlockingIOError, FileNotFoundError:
             return False
         _set_lock(ledger, fcntl.F_UNLCK, name, 1)
         self._add_to_count(ledger, -_in_blocks(info.st_size))

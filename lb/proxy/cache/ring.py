@@ -360,8 +360,7 @@ class RecordRing:
         while position < stop:
             at = self._ring_at + position % self.capacity
             end = min(at + stop - position, self._size)
-            # Records are aligned, so no marker has the last byte. Skipping it avoids CPython issue 105235.
-            found = self._memory.find(marker, at, min(end, self._size - 1))
+            found = self._memory.find(marker, at, end)
             if found >= 0:
                 return position + _round_up(found - at, ALIGNMENT)
             position += end - at

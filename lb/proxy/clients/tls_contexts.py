@@ -376,8 +376,7 @@ def suppress_sni_decode_tracebacks() -> None:
     previous = sys.unraisablehook
 
     def hook(unraisable: Any) -> None:
-        # Older versions of Python pass the name as the object. Python 3.14 passes only a message.
-        is_from_sni = isinstance(unraisable.object, bytes) or "servername" in (unraisable.err_msg or "")
+        is_from_sni = "servername" in (unraisable.err_msg or "")
         if not (is_from_sni and isinstance(unraisable.exc_value, UnicodeDecodeError)):
             previous(unraisable)
 

@@ -111,7 +111,7 @@ class ScriptHandler:
             found = cache.get_cached(name, now)
             if found is not None and not (isinstance(found, CachedFile) and assets.is_asset(found)):
                 return False
-        except (OSError, ClientError):
+        except OSError, ClientError:
             return False  # The search for a script meets the same error, and reports it.
         if isinstance(found, CachedFile) and static.send_file(exchange, found, now, fallback=False):
             return True

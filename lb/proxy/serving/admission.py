@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from typing import TypeAlias
 
 from lb.proxy.clients.http1 import ClientConnection
 from lb.proxy.clients.http2 import Http2Connection
 from lb.proxy.sockets.tls import TlsTransport
 from lb.proxy.tcp.client import TcpConnection, TcpServer
 
-NewClient: TypeAlias = ClientConnection | TcpConnection
-AnyClient: TypeAlias = ClientConnection | Http2Connection | TcpConnection
+type NewClient = ClientConnection | TcpConnection
+type AnyClient = ClientConnection | Http2Connection | TcpConnection
 
 
 class AdmissionServer(TcpServer):

@@ -47,7 +47,7 @@ def unreachable_s(transport: asyncio.Transport) -> float:
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         retransmits, probes, data_ms, ack_ms = _TCP_INFO.unpack(info)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return 0.0  # MPTCP sockets can lack this option, and QEMU's user-mode emulation truncates it.
     return float(min(data_ms, ack_ms)) / 1000 if max(retransmits, probes) >= UNANSWERED_MIN else 0.0
 

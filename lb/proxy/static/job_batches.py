@@ -10,11 +10,9 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from lb.proxy.disk_threads import DiskThreads, run_job
-
-T = TypeVar("T")
 
 BATCH_CHECK_S = 0.005  # How often the progress of a batch is checked. Not Final: tests patch it.
 JOBS_PER_CHECK_MIN: Final = 8  # A slower batch is waiting for a disk, so its jobs move to other threads.
@@ -38,7 +36,7 @@ class JobBatcher:
         self._prepare = prepare
         self._collected: list[_Job] = []
 
-    def submit(self, job: Callable[[], T], on_done: Callable[[T | OSError], None], name: str = "") -> None:
+    def submit[T](self, job: Callable[[], T], on_done: Callable[[T | OSError], None], name: str = "") -> None:
         """Like `DiskThreads.submit`. A slow job delays others by at most twice `BATCH_CHECK_S`."""
         if not self._collected:
             self._disk.loop.call_soon(self._start)

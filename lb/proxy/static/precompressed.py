@@ -39,7 +39,7 @@ def decompresses_to_original(coding: str, copy: OpenFile, original: OpenFile, si
             if piece != original.read(len(piece), at):
                 return False
             at += len(piece)
-    except (EOFError, ValueError, zlib.error, gzip.BadGzipFile):  # The copy is truncated or damaged.
+    except EOFError, ValueError, zlib.error, gzip.BadGzipFile:  # The copy is truncated or damaged.
         return False
     return at == size
 

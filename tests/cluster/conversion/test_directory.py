@@ -164,7 +164,7 @@ def test_the_next_start_finishes_an_interrupted_conversion(
     for step in count():
         try:
             convert_data_dir(data := fresh_copy(), FailingDisk(step, error))
-        except (Killed, StartError):
+        except Killed, StartError:
             convert_data_dir(data, FailingDisk())
             assert contents(data) == expected, step
         else:

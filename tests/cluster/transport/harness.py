@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from harness.waiting import async_until
 from lb.cluster.transport.connection import CallRefused
@@ -39,11 +39,10 @@ CLUSTER_ID = "0af1" * 8
 SECRET = b"correct horse battery staple"
 WAIT_TIMEOUT_S = 30.0
 
-Result = TypeVar("Result")
 Method = Callable[[PeerIdentity, JsonDict], Awaitable[JsonDict]]
 
 
-def run(work: Coroutine[Any, Any, Result]) -> Result:
+def run[Result](work: Coroutine[Any, Any, Result]) -> Result:
     """Run one test on the controller's type of event loop."""
     with asyncio.Runner(loop_factory=EventLoop) as runner:
         return runner.run(work)
@@ -233,7 +232,7 @@ class RawClient:
         assert self.tls is not None
         return cert_fingerprint(self.tls.getpeercert(binary_form=True) or b"")
 
-    async def _through(self, step: Callable[[], Result]) -> Result:
+    async def _through[Result](self, step: Callable[[], Result]) -> Result:
         while True:
             try:
                 return step()
@@ -276,7 +275,7 @@ class RawClient:
             else:
                 try:
                     data = await self._through(lambda: tls.read(1 << 16))
-                except (ssl.SSLError, OSError):
+                except ssl.SSLError, OSError:
                     data = b""
         self.got += data
         return data

@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 import trustme
@@ -31,7 +30,6 @@ from harness.tested_build import IMPORT_PATH
 # Network namespaces are per thread on Linux. The thread's sockets and child processes use the new
 # namespace, while other threads are unaffected.
 
-T = TypeVar("T")
 
 NEW_NETWORK = 0x40000000  # CLONE_NEWNET of sched.h
 SET_FLAGS = 0x8914  # SIOCSIFFLAGS of sockios.h
@@ -39,7 +37,7 @@ UP = 0x1
 SETTINGS = Path("/proc/sys/net")
 
 
-def in_namespace(test: Callable[[], T]) -> T:
+def in_namespace[T](test: Callable[[], T]) -> T:
     """Run a test in a network namespace that has only a loopback interface."""
 
     def run() -> T:

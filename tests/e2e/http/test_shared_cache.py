@@ -62,7 +62,7 @@ class Visitors:
             except http.client.IncompleteRead as error:
                 if not PAGES[number].startswith(error.partial):
                     self.wrong.append(number)
-            except (ConnectionError, TimeoutError):
+            except ConnectionError, TimeoutError:
                 continue  # The request reached the killed or stopped worker.
             finally:
                 client.close()

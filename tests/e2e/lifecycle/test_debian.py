@@ -109,6 +109,19 @@ def test_the_debian_package_from_install_to_purge(tmp_path: Path) -> None:
         assert left.count("No such file") == 4
 
 
+def test_the_package_trusts_the_cas_of_the_system(tmp_path: Path) -> None:
+    """Its Python comes with a list of public CAs, which would lack those that the operator has added."""
+    (tmp_path / "machine").mkdir()
+    package = build_debian_package(tmp_path)
+    code = "from lb.net.tls import client_context; print(client_context().get_ca_certs())"
+    with machine(tmp_path / "machine") as debian:
+        debian.run(f"dpkg -i {package}; {MAKE_KEYS}")
+        debian.run("cp /etc/lb/example.pem /usr/local/share/ca-certificates/a.crt; update-ca-certificates")
+
+        assert "a.example" in debian.run(f"/usr/lib/accord-lb/bin/python -I -c '{code}'")
+        assert "python" not in debian.run(f"dpkg-deb --field {package} Depends")
+
+
 @pytest.mark.timeout(BUILD_SECONDS_MAX + 600)
 def test_lintian_finds_no_error(tmp_path: Path) -> None:
     package = build_debian_package(tmp_path, from_source=True)  # Lintian also checks how it was linked.

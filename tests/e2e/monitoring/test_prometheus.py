@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+import urllib.error
 import urllib.request
 from pathlib import Path
 from typing import Any
@@ -49,6 +50,9 @@ def test_alert_fires_when_backends_are_down(tmp_path: Path, daemon: Make, backen
         try:
             with urllib.request.urlopen(f"http://127.0.0.1:{port}/api/v1/{path}") as response:
                 return json.load(response)["data"]
+        except urllib.error.HTTPError as error:
+            error.close()
+            return {}
         except OSError:
             return {}
 

@@ -161,7 +161,7 @@ def test_a_broken_response_never_looks_complete_and_is_not_cached(
         application.requests.clear()
         try:
             status = site.ask(f"/?{name}").status
-        except (http.client.IncompleteRead, ConnectionError):
+        except http.client.IncompleteRead, ConnectionError:
             status = 502
 
         assert status == 502

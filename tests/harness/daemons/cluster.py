@@ -250,5 +250,5 @@ def is_responding(instance: Instance) -> bool:
     """Whether the instance's admin API responds."""
     try:
         return instance.admin("/livez", timeout=2.0).status == 200
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False

@@ -18,7 +18,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from harness.crash_watcher import WATCHER
 from harness.daemons.fork_server import Fork, fork_server
@@ -35,8 +35,6 @@ HOLD_S_MAX = 3 * WAIT_TIMEOUT_S  # A test waits for several things while a backe
 BREATH = 0.01  # Seconds between the requests of a load client.
 TRUST_LOCAL_USERS = "trust_local_users = true\n"  # Most tests use the admin API over TCP without a token.
 OWN_TOKENS = re.compile(r"^\s*(tokens *=|\[\[?admin\.tokens)", re.MULTILINE)
-
-T = TypeVar("T")
 
 
 def started(

@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import sysconfig
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -143,7 +142,7 @@ def install_program(inside: Machine, name: str, module: str, paths: Iterable[Pat
     The machine has no network for pip, and a service's sandbox may hide the directories' own places.
     """
     python, prefix = "python{}.{}".format(*sys.version_info), f"/opt/{name}"
-    inside.run(f"{python} -m venv --without-pip {prefix}")
+    inside.run(f"{Path(sys.executable).resolve()} -m venv --without-pip {prefix}")
     for number, path in enumerate(paths):
         inside.run(
             f"mkdir {prefix}/{number}; mount --bind {path} {prefix}/{number}\n"
@@ -168,16 +167,14 @@ def build_debian_package(directory: Path, *, from_source: bool = False) -> Path:
     """
     Build the Debian package in `directory` and return its path, or use the file in $DEB_FILE.
 
-    Compiling takes minutes, so the package gets the wheel under test, if that fits Debian's Python.
+    Compiling takes minutes, so the package gets the wheel under test.
     With `from_source`, it always gets a new wheel.
     """
     if existing := os.environ.get("DEB_FILE"):
         return Path(existing).resolve()
     environ = {**os.environ, "DEB_LEVEL": "0", "DEB_MAINTAINER": "A Tester <tester@example.com>"}
     command = ["make", "-f", "packaging/Makefile", "deb", f"DEB={directory}"]
-    debian_python = Path("/usr/bin/python3").resolve().name
-    fits_debian = debian_python == f"python{sysconfig.get_python_version()}"
-    if (wheel := installed_wheel()) and fits_debian and not from_source:
+    if (wheel := installed_wheel()) and not from_source:
         command.append(f"WHEEL={wheel}")
     subprocess.run(command, cwd=ROOT, env=environ, check=True, timeout=BUILD_SECONDS_MAX)
     [package] = directory.glob("accord-lb_*.deb")

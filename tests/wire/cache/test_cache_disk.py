@@ -84,6 +84,16 @@ def disk_of(proxy: Proxy) -> disk_module.DiskCache:
     return disk
 
 
+def empty_page_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fail each read that may not wait, on builds of Python with and without RWF_NOWAIT."""
+
+    def would_block(*_: object) -> int:
+        raise BlockingIOError
+
+    monkeypatch.setattr(os, "RWF_NOWAIT", 8, raising=False)
+    monkeypatch.setattr(os, "preadv", would_block)
+
+
 @pytest.mark.core
 @pytest.mark.parametrize("size", [MEDIUM, LARGE])
 @pytest.mark.parametrize("path", ["/length", "/chunked"])
@@ -187,7 +197,7 @@ def test_hit_reads_its_file_about_twice_without_rwf_nowait(
     with on_disk(tmp_path, media) as (one, _):
         fill(one)
         until(lambda: not disk_of(one)._open)
-        monkeypatch.setattr(os, "RWF_NOWAIT", -1, raising=False)
+        empty_page_cache(monkeypatch)
         monkeypatch.setattr(os, "pread", counted)
         assert body(get(one)) == media.content
         assert 1 <= sum(sizes) / len(media.content) < 2.5
@@ -314,7 +324,7 @@ def test_unreadable_block_keeps_requests_off_the_disk(
         fill(one, "/intact")
         fill(one)
         stack.callback(repaired.set)
-        monkeypatch.setattr(os, "RWF_NOWAIT", -1, raising=False)  # Nothing is found in the page cache.
+        empty_page_cache(monkeypatch)
         monkeypatch.setattr(os, "pread", faulty)
         monkeypatch.setattr(disk_module, "LASTING_FAILURE_S", 0.3)
         reply = b""

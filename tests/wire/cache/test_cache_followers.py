@@ -27,7 +27,7 @@ from lb.model import Buffer, Drain, Endpoint, Upstream
 from lb.proxy.cache import claims, disk_fill, fill_reader
 from lb.proxy.cache.coalescing import WAIT_S_MAX
 from lb.support.gc_control import gc_paused
-from wire.cache.test_cache_disk import MIB, disk_of, fill, get, is_cached, on_disk
+from wire.cache.test_cache_disk import MIB, disk_of, empty_page_cache, fill, get, is_cached, on_disk
 from wire.cache.test_cache_disk import patient as patient  # noqa: PLC0414  # A fixture.
 from wire.cache.test_cache_ignore import explain
 from wire.cache.test_cache_shared import await_waiters
@@ -437,7 +437,7 @@ def test_clients_continue_from_the_backend_if_the_file_is_unreadable(
         readers = [start_fill(one, stack), stall(other, stack, "/")]
         media.release.set()
         until(lambda: is_cached(one))
-        monkeypatch.setattr(os, "RWF_NOWAIT", -1, raising=False)  # Nothing is found in the page cache.
+        empty_page_cache(monkeypatch)
         monkeypatch.setattr(os, "pread", broken)
         assert {body(read_all(each)) for each in readers} == {media.content}
 

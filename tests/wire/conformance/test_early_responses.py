@@ -155,7 +155,7 @@ def uploading(proxy: Proxy) -> bytes:
         reply = client.getresponse()
         assert reply.status == 403
         return reply.read()
-    except (http.client.HTTPException, ConnectionError):
+    except http.client.HTTPException, ConnectionError:
         return b""
     finally:
         client.close()

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -32,7 +31,6 @@ from lb.model import Listener, ListenerLimits, ListenerTimeouts
 from lb.net.proxy_protocol import LOCAL, V2_SIGNATURE, ProxyAddresses, encode_proxy_header
 from lb.proxy.sockets import deadlines
 
-T = TypeVar("T")
 GET = b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n"
 CLOSE = b"GET / HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n"
 ENDS = ProxyAddresses(("192.0.2.7", 4711), ("198.51.100.1", 443))
@@ -177,7 +175,7 @@ def test_tls_starts_after_the_proxy_header(header: bytes, together: bool) -> Non
     tls = trusting_context().wrap_bio(incoming, outgoing, server_hostname="a.example")
     with serving(replace(PROXIED, tls=TLS)) as (proxy, origin), proxy.connect() as sock:
 
-        def step(what: Callable[[], T]) -> T:
+        def step[T](what: Callable[[], T]) -> T:
             while True:
                 try:
                     return what()

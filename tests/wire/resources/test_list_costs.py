@@ -99,7 +99,7 @@ def conditional(line: bytes) -> Work:
 @cache
 def bearer() -> bytes:
     jwt = import_module("jwt")
-    return b"Authorization: Bearer %b" % jwt.encode({"exp": 2**32}, SECRET).encode()
+    return b"Authorization: Bearer %b" % jwt.encode({"exp": 2**32}, jwt.Key.load(SECRET, "HS256")).encode()
 
 
 def plugin(name: str, config: dict[str, Any], lines: bytes, target: bytes = b"/") -> Work:
