@@ -62,7 +62,7 @@ rm -rf "$root$home/include" "$root$home/.lock"
 # Remove references to the build directory, so that builds are reproducible.
 sed -i '\|^\.\./|d' "$root$home"/lib/*/site-packages/*.dist-info/RECORD
 printf '#!%s/bin/python\nfrom lb.cli import main\n\nmain()\n' "$home" >"$root$home/bin/lb"
-chmod -R go-w "$root$home"  # conda-forge's files are writable by their group.
+chmod -R go-w,g-s "$root$home"  # conda-forge's files are meant to be shared by a group.
 find "$root$home" -type f -name '*.so*' -exec chmod 644 {} +
 find "$site_packages" -name '*.so' -exec "${STRIP:-strip}" --strip-unneeded {} + &  # As Debian's tools do.
 "$python" -m compileall -q -j 0 -s "$root" --invalidation-mode unchecked-hash \
