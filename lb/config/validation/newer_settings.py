@@ -24,7 +24,15 @@ _LEVEL_2_PLACEHOLDER: Final = re.compile(r"\{(?:protocol|target|query|header:[^{
 
 def level_for_rollout(text: str, config: Config) -> int:
     """Return the feature level for a rollout's `text`, which has been loaded as `config`."""
-    return 2 if uses_toml_1_1(text) or any(_uses_of_level_2(tomli.loads(text), config)) else 1
+    tree = tomli.loads(text)
+    if any(_uses_of_level_3(tree, config)):
+        return 3
+    return 2 if uses_toml_1_1(text) or any(_uses_of_level_2(tree, config)) else 1
+
+
+def _uses_of_level_3(tree: dict[str, Any], config: Config) -> Iterator[bool]:
+    """Yield, for each place that can have a setting of level 3, whether it has one."""
+    yield from ()
 
 
 def _uses_of_level_2(tree: dict[str, Any], config: Config) -> Iterator[bool]:
