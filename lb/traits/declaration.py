@@ -59,8 +59,3 @@ class PluginTraits:
     def controls_access(self) -> bool:
         """Whether the plugin is known to control access."""
         return self.access not in ("none", "unknown")
-
-    @property
-    def checks_identity(self) -> bool:
-        """Whether the plugin is known to admit only certain users."""
-        return self.access in ("login", "rule")
