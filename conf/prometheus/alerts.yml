@@ -60,9 +60,9 @@ groups:
           do: "Run `lb status` for details. To stop its traffic, run `lb backend drain {{ $labels.upstream }} {{ $labels.backend }}`."
       - alert: LbErrors
         expr: |
-          sum by (instance, upstream) (rate(lb_requests_total{code=~"5.."}[5m]))
+          sum by (instance, upstream) (rate(lb_failures_total{code=~"5.."}[5m]))
             / sum by (instance, upstream) (rate(lb_requests_total[5m])) > 0.05
-            and sum by (instance, upstream) (increase(lb_requests_total{code=~"5.."}[5m])) > 10
+            and sum by (instance, upstream) (increase(lb_failures_total{code=~"5.."}[5m])) > 10
         for: 2m
         labels: { severity: critical }
         annotations:

@@ -20,6 +20,7 @@ CONTENT_TYPE: Final = b"application/grpc"  # A suffix such as `+proto` may follo
 HEALTH_WATCH: Final = b"/grpc.health.v1.Health/Watch"
 UNKNOWN: Final = 2
 UNAVAILABLE: Final = 14
+_CODES: Final = {b"%d" % code: code for code in range(17)}
 # Follows gRPC's HTTP-to-gRPC status mapping, with more specific codes for exceeded limits.
 _STATUSES: Final = {
     400: 13,  # INTERNAL
@@ -54,10 +55,20 @@ def is_grpc(head: RequestHead | None) -> bool:
     )
 
 
+def parse_status(value: bytes) -> int:
+    """Return the code in a `grpc-status` value. As for a gRPC client, an invalid one is UNKNOWN."""
+    return _CODES.get(value, UNKNOWN)
+
+
+def status_of_proxy_error(http_status: int) -> int:
+    """Return the gRPC status of a call that the proxy has ended itself. 200 means an aborted response."""
+    return UNAVAILABLE if http_status == 200 else _STATUSES.get(http_status, UNKNOWN)
+
+
 def grpc_status_fields(reply: Reply) -> Fields:
     """Return the `grpc-status` and `grpc-message` fields for a proxy-generated response."""
     message = quote(reply_body(replace(reply, body=None)).strip(), safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~")
     return [
-        (b"grpc-status", b"%d" % _STATUSES.get(reply.status, UNKNOWN)),
+        (b"grpc-status", b"%d" % status_of_proxy_error(reply.status)),
         (b"grpc-message", message.encode()),
     ]

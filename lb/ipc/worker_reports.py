@@ -55,6 +55,7 @@ class AccessRecord(TypedDict):
     cache: NotRequired[str]
     site: NotRequired[str]
     backend_error: NotRequired[str]
+    grpc_status: NotRequired[int]
     closed_by: NotRequired[str]
 
 

@@ -11,6 +11,7 @@ RECORD_FIELDS: Final = (
     "end", "ended", "first_byte_s", "host", "listener_name", "method", "minor", "raw_headers", "plugin",
     "request_id", "response_headers", "reused", "route_name", "scheme", "seconds", "site_name",
     "status", "target", "tries", "upstream_name", "delays", "user", "tls_version", "backend_error",
+    "grpc_status",
 )  # fmt: skip
 TCP_VERSION: Final = 4  # The `minor` of a TCP connection, which follows those of the HTTP versions.
 
@@ -154,6 +155,7 @@ class Record:
     delays: Delays | None
     # The response.
     status: int
+    grpc_status: int  # 0 unless a gRPC call has failed
     response_headers: bytes  # the header lines, each after a line break, if the log needs them
     plugin: str  # the plugin that produced the response, if any
     cache: Literal[CacheResult, ""]  # "" if the cache has no result for the request
@@ -199,7 +201,7 @@ class TcpRecord(Record):
         self.method, self.scheme, self.minor = b"TCP", b"tcp", TCP_VERSION
         self.host = self.target = self.raw_headers = self.response_headers = self.user = b""
         self.site_name = self.backend_key = self.plugin = self.cache = self.end = self.tls_version = ""
-        self.status = self.bytes_in = self.bytes_out = self.body_out = 0
+        self.status = self.grpc_status = self.bytes_in = self.bytes_out = self.body_out = 0
         self.ended = self.seconds = 0.0
         self.connect_s = self.first_byte_s = None
         self.delays = None

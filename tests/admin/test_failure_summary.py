@@ -82,6 +82,26 @@ def test_failures_are_past_after_enough_successes_until_the_next_one(
     assert problem_after("5xx", 1).endswith("it returns 5xx")
 
 
+def test_late_response_to_an_abandoned_request_counts_once(admin_api: AdminHarness) -> None:
+    meters, backend = admin_api.instance.meters, {"upstream": "u", "backend": "b"}
+    for slot, count in (
+        (
+            meters.counter(
+                "lb_requests_total", listener="l", route="r", upstream="u", method="GET", code="200"
+            ),
+            6,
+        ),
+        (meters.counter("lb_backend_requests_total", **backend, code="2xx"), 6),
+        (meters.counter("lb_backend_errors_total", **backend, kind="abandoned"), 5),
+        (meters.counter("lb_failures_total", **backend, method="GET", code="499", outcome="ok"), 5),
+    ):
+        meters.view[slot] += count
+
+    assert admin_api.get("/v1/status").plain["traffic"]["failures"] == (
+        "5 of 6 recent requests failed: 5 unanswered until the client left, all at b (5 of its 6)"
+    )
+
+
 def test_every_view_reports_the_same_failures(admin_api: AdminHarness) -> None:
     meters = admin_api.instance.meters
     for _ in range(2):

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -78,6 +80,32 @@ def test_grpc_status_determines_the_outcome(
             return {key for (key,), count in counted.items() if count}
 
         assert until(codes, "its class") == {code}
+
+
+@pytest.mark.parametrize("how", ["head", "trailers", "chunks"])
+@pytest.mark.parametrize(
+    ("status", "logged", "failures"),
+    [(b"14", 14, {("503",): 1}), (b"x", 2, {("500",): 1}), (b"5", 5, {}), (b"0", None, {})],
+)
+def test_failed_grpc_call_is_logged_and_counted(
+    tmp_path: Path, how: str, status: bytes, logged: int | None, failures: dict[tuple[str], int]
+) -> None:
+    policy, log = upstream("" if how == "chunks" else "h2"), tmp_path / "log"
+    with Origin(calls(status, how)) as origin, Proxy([origin], upstream=policy, log=str(log)) as proxy:
+        with connect(proxy) as client:
+            client.ask(b"/", *CALL, method=b"POST")
+        line = json.loads(until(log.read_bytes, "the log line"))
+
+        assert (line["status"], line["outcome"], line.get("grpc_status")) == (200, "ok", logged)
+        assert proxy.reading.refresh().sum_by("lb_failures_total", "code") == failures
+        until(lambda: proxy.reading.refresh().total("lb_requests_total", code="200"), "its HTTP status")
+
+
+def test_grpc_call_that_the_proxy_refuses_is_logged_with_the_status_that_it_got(tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    with Proxy([], upstream=upstream("h2"), log=str(log)) as proxy, connect(proxy) as client:
+        assert client.ask(b"/", *CALL, method=b"POST").fields[b"grpc-status"] == b"14"
+        assert json.loads(until(log.read_bytes, "the log line"))["grpc_status"] == 14
 
 
 @clients

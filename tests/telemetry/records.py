@@ -42,6 +42,7 @@ def record(**changes: Any) -> Record:
         "first_byte_s": 0.01,
         "delays": None,
         "status": 200,
+        "grpc_status": 0,
         "response_headers": b"",
         "plugin": "",
         "cache": "",

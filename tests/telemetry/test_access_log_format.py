@@ -102,6 +102,7 @@ def test_json_has_every_field_in_order() -> None:
         {"plugin": "jwt", "user": b"alice", "cache": "miss", "site_name": "shop"},
         {"user": b"alice", "cache": "miss", "site_name": "shop"},
         {"user": b'"Zo\xc3\xab"\n'},
+        {"grpc_status": 14, "user": b"ada"},
         {"backend_error": 'the header "Zo\xeb\n" is not valid'},
         {"tries": [("shop", 0.1, "ok", "10.0.0.9:80")]},
         {"first_byte_s": None, "reused": False, "end": "client_closed"},

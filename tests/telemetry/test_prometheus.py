@@ -28,7 +28,7 @@ lb_alarm_start_timestamp_seconds{alarm="backend-slow",severity="warning",subject
 lb_alarm_start_timestamp_seconds{alarm="upstream-down",severity="critical",subject="v"} 5x30
 lb_upstream_panic{upstream="u"}                          1x30
 lb_requests_total{upstream="u",code="200"}               0+90x30
-lb_requests_total{upstream="u",code="502"}               0+10x30
+lb_failures_total{upstream="u",code="503"}               0+10x30
 lb_request_duration_seconds_bucket{upstream="u",le="3.0"}         0+90x30
 lb_request_duration_seconds_bucket{upstream="u",le="5.0"}         0+100x30
 lb_request_duration_seconds_bucket{upstream="u",le="+Inf"}        0+100x30
@@ -60,6 +60,8 @@ lb_upstream_panic{upstream="u"}                          0x30
 lb_requests_total{upstream="u",code="200"}               0+1000x30
 lb_requests_total{upstream="u",code="502"}               0+1x30
 lb_requests_total{upstream="idle",code="502"}            0+1x30
+lb_failures_total{upstream="u",code="502"}               0+1x30
+lb_failures_total{upstream="idle",code="502"}            0+1x30
 lb_queue_length{upstream="u"}                            0x30
 lb_worker_restarts_total{worker="0"}                     1x30
 lb_worker_open_fds{worker="0"}                           90x30

@@ -44,6 +44,7 @@ EXAMPLE: Final = {
     "reused": True,
     "user": b"",
     "backend_error": "",
+    "grpc_status": 0,
     "site_name": "",
     "route_name": "shop",
     "scheme": b"https",
@@ -75,7 +76,8 @@ The default is `"{default}"`.
 ### JSON
 
 Each line is one JSON object.
-The `plugin`, `cache`, `site`, `user`, `backend_error` and `closed_by` fields appear only if not empty.
+The `plugin`, `cache`, `site`, `user`, `backend_error`, `grpc_status` and `closed_by` fields appear only if \
+not empty.
 
 ```json
 {json_line}

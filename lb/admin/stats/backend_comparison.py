@@ -14,6 +14,7 @@ from enum import IntEnum
 from statistics import median_low
 from typing import Final, NamedTuple
 
+from lb.admin.stats.failure_summary import CLIENT_LEFT
 from lb.admin.stats.figures import BACKEND, Figures
 from lb.health.ejections import CAUSES
 from lb.registry.deploys import Deploy
@@ -133,6 +134,7 @@ def read_traffic(figures: Figures) -> Traffic:
     labels = ("upstream", "backend")
     outcomes = figures.recent.sum_by("lb_backend_requests_total", *labels, "code")
     errors = figures.recent.sum_by("lb_backend_errors_total", *labels, "kind")
+    failed = figures.recent.sum_by("lb_failures_total", *labels, "code", "outcome")
     traffic: defaultdict[str, dict[str, BackendTraffic]] = defaultdict(lambda: defaultdict(BackendTraffic))
     for (upstream, key, outcome), count in (outcomes | errors).items():
         backend = traffic[upstream][key]
@@ -143,6 +145,12 @@ def read_traffic(figures: Figures) -> Traffic:
             backend.requests = max(backend.requests, backend.failures.total())
         elif outcome == "4xx":
             backend.rejected = int(count)
+    # An abandoned attempt that then got its response has been counted as both.
+    for (upstream, key, code, outcome), late in failed.items():
+        if (code, outcome) == (CLIENT_LEFT, "ok") and (upstream, key, "abandoned") in errors:
+            backend = traffic[upstream][key]
+            twice = int(min(late, errors[upstream, key, "abandoned"]))
+            backend.requests = max(backend.requests - twice, backend.failures.total())
     for (upstream, key), durations in figures.recent.histograms_by(BACKEND, *labels).items():
         traffic[upstream][key].durations = durations
     for (upstream, key), count in figures.totals.sum_by("lb_backend_requests_in_flight", *labels).items():

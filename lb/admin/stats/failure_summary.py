@@ -37,8 +37,7 @@ def format_failures(
     kinds: defaultdict[str, Counter[BackendKey]] = defaultdict(Counter)
     stale: Counter[str] = Counter()
     for (upstream, key, method, code, outcome), count in failures.items():
-        kind = "unanswered until the client left" if code == CLIENT_LEFT else outcome
-        kinds[f"returned {code}" if outcome == "ok" else kind][upstream, key] += int(count)
+        kinds[_describe_kind(code, outcome)][upstream, key] += int(count)
         if outcome == STALE:
             stale[method] += int(count)
     if not kinds:
@@ -64,6 +63,12 @@ def format_failures(
             "keepalive.idle_max"
         )
     return line
+
+
+def _describe_kind(code: str, outcome: str) -> str:
+    if code == CLIENT_LEFT:
+        return "unanswered until the client left"
+    return f"returned {code}" if outcome == "ok" else outcome
 
 
 def _display_names(backends: Mapping[BackendKey, int]) -> dict[BackendKey, str]:

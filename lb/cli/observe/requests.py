@@ -163,6 +163,8 @@ def _shorten(text: str) -> str:
 def _format_line(request: api.Request) -> str:
     query = f"?{request['query']}" if request["query"] else ""
     outcome = "" if request["outcome"] == "ok" else f" ({request['outcome']})"
+    if "grpc_status" in request:
+        outcome += f" (gRPC status {request['grpc_status']})"
     error = f"  {request['backend_error']}" if "backend_error" in request else ""
     return (
         f"{request['ts'][11:23]}  {request['instance']}  {request['client']}  {request['status']}{outcome}  "

@@ -22,6 +22,7 @@ from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.clients.client import Client
 from lb.proxy.exchanges.attempt_rules import is_excused_by_client_deadline
 from lb.proxy.interfaces.backend import BackendExchange, ResponseSource
+from lb.proxy.records.result_sampler import has_waited_in_vain
 from lb.proxy.sockets.deadlines import NEVER
 
 # How long one side must keep the other waiting to be blamed for its leaving. A client that
@@ -102,14 +103,30 @@ class ClientWait:
         elif backend is not None and client_timeout(exchange.head.fields.forwarded) != NEVER:
             self.unanswered_s = backend.wait_time(now)
 
+    @property
+    def total_s(self) -> float:
+        """The wait for the response to a complete request, including the queue and retries, or else 0."""
+        exchange = self._exchange
+        if not exchange.awaiting_response or not exchange.request_complete:
+            return 0.0
+        if self._attempts.endpoint is not None and (exchange.bytes_in or exchange.head.fields.chunked):
+            return self.unanswered_s  # The time of the upload is the client's choice.
+        return self._now - exchange.started
+
+    @property
+    def is_in_vain(self) -> bool:
+        """Whether the request has failed if its client leaves now."""
+        return has_waited_in_vain(self._exchange.head, self.total_s)
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the attempt counts as an error of its backend if the client leaves now."""
+        return self.backend_s > ABANDONED_S
+
     def sample_if_unanswered(self) -> None:
         """Tell the alarms of a complete request whose client leaves before the response."""
         exchange = self._exchange
-        if exchange.awaiting_response and exchange.request_complete:
-            waited_s = self._now - exchange.started
-            if self._attempts.endpoint is not None and (exchange.bytes_in or exchange.head.fields.chunked):
-                waited_s = self.unanswered_s  # The time of the upload is the client's choice.
-            exchange.worker.results.add_abandoned(exchange, exchange.head, waited_s)
+        exchange.worker.results.add_abandoned(exchange, exchange.head, self.total_s)
 
     def report_departure(self, record_outcome: RecordOutcome, *, is_open_stream: bool) -> None:
         """Count the client's departure against the backend if it came after a long wait."""
@@ -121,12 +138,12 @@ class ClientWait:
         if endpoint is None:
             return
         if waited_s > 0 and not attempts.is_set_aside:
-            endpoint.load.record_cancellation(now - waited_s, now, is_abandoned=waited_s > ABANDONED_S)
+            endpoint.load.record_cancellation(now - waited_s, now, is_abandoned=self.is_abandoned)
         if self.unanswered_s > UNANSWERED_S:
             record_outcome(endpoint, Fault.BACKEND, ABANDONED, now)
         elif is_open_stream:  # A stream usually ends when its client leaves.
             record_outcome(endpoint, Fault.SUCCESS, "", now)
-        if waited_s > ABANDONED_S:
+        if self.is_abandoned:
             exchange.worker.view[endpoint.errors["abandoned"]] += 1
         queue_s = 0.0 if exchange.delays is None else exchange.delays.queue_s
         if waited_s > 0 and queue_s + waited_s > ABANDONED_S:

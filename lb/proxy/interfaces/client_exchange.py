@@ -119,6 +119,10 @@ class ClientExchange(ExchangeBase):
         """End the request with 400 because its body framing is invalid (RFC 9112 7.1)."""
 
     @abstractmethod
+    def on_client_eof(self) -> None:
+        """Note the moment of a half-close. `on_client_half_close` follows unless the response comes first."""
+
+    @abstractmethod
     def on_client_half_close(self) -> None:
         """Handle a half-close by the client. It may still be reading, but has usually gone."""
 

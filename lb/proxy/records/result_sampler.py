@@ -102,7 +102,7 @@ class ResultSampler:
 
     def add_abandoned(self, record: Record, head: RequestHead, waited_s: float) -> None:
         """Add a complete request whose client has left before the response."""
-        if waited_s >= GAVE_UP_S and _expects_prompt_response(head):
+        if has_waited_in_vain(head, waited_s):
             self._add_failure(record, head, "timeout", waited_s)
 
     def take(self) -> list[UpstreamSamples]:
@@ -136,21 +136,11 @@ class ResultSampler:
             period.failures.append(_sample(record, head, result, seconds))
 
 
-def has_waited_in_vain(record: Record, head: RequestHead) -> bool:
-    """Return whether the client of a finished request sent all of it, and gave up waiting for a backend."""
-    if (
-        record.status != 499
-        or not record.tries
-        or head.fields.chunked
-        or record.bytes_in < head.fields.length
-    ):
-        return False
-    return record.seconds >= GAVE_UP_S and _expects_prompt_response(head)
-
-
-def _expects_prompt_response(head: RequestHead) -> bool:
-    """Return whether it is a failure if the client gives up waiting, as it is not for a long poll."""
-    return not is_long_poll(head) or client_timeout(head.fields.forwarded) != NEVER
+def has_waited_in_vain(head: RequestHead, waited_s: float) -> bool:
+    """Return whether it is a failure if the client leaves after this wait, as it is not for a long poll."""
+    return waited_s >= GAVE_UP_S and (
+        not is_long_poll(head) or client_timeout(head.fields.forwarded) != NEVER
+    )
 
 
 def _classify_response(head: RequestHead, response: ResponseHead | None, status: int) -> RequestResult:

@@ -556,7 +556,7 @@ class Relay(SocketOwner):
         if record.end != "ok":
             worker.failed.append(record)
         if record.status >= FAILED_STATUS:
-            worker.count_failure(record)
+            worker.count_failure(record, record.status)
         if worker.monitor.tails:
             worker.monitor.offer_to_tails(record)
         log = worker.log

@@ -157,3 +157,53 @@ def test_queued_request_is_dropped_when_its_client_closes(ahead: bytes) -> None:
             first.recv(65536)
         until(lambda: proxy.running == 0, "the end")
         assert len(origin.requests) == 1
+
+
+def wait_in_vain(sock: socket.socket) -> None:
+    sock.settimeout(1)
+    with pytest.raises(TimeoutError):
+        sock.recv(1)
+
+
+@pytest.mark.parametrize("gives_up", [True, False])
+def test_late_response_is_a_failure_only_if_the_client_gave_up(gives_up: bool) -> None:
+    resume = threading.Event()
+
+    def script(connection: Connection, number: int) -> None:
+        connection.request()
+        connection.sock.recv(1)  # Wait for the forwarded half-close.
+        resume.wait(30)
+        connection.send(response())
+
+    with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        sock.sendall(GET)
+        if gives_up:
+            until(lambda: origin.requests, "the request")
+            wait_in_vain(sock)
+        sock.shutdown(socket.SHUT_WR)
+        wait_in_vain(sock)
+        resume.set()
+
+        until(lambda: proxy.reading.refresh().total("lb_requests_total", code="200") == 1, "its end")
+        failures = proxy.reading.refresh().sum_by("lb_failures_total", "code", "outcome")
+        assert failures == ({("499", "ok"): 1} if gives_up else {})
+
+
+def test_request_whose_client_gives_up_in_the_queue_has_failed() -> None:
+    resume = threading.Event()
+
+    def script(connection: Connection, number: int) -> None:
+        connection.request()
+        resume.wait(30)
+
+    upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue_timeout=60.0))
+    with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy, proxy.connect() as first:
+        first.sendall(GET)
+        until(lambda: origin.requests, "the first request")
+        with proxy.connect() as second:
+            second.sendall(GET)
+            until(lambda: proxy.reading.refresh().total("lb_queue_length"), "the second request")
+            wait_in_vain(second)
+
+        until(lambda: proxy.reading.refresh().total("lb_failures_total", code="499") == 1, "its failure")
+        resume.set()
