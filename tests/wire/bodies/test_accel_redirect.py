@@ -52,9 +52,13 @@ def redirecting(routes: list[Route], *headers: bytes, status: bytes = b"200 OK")
         ("a.png", "text/html-fragment", "text/html-fragment"),
         ("a.html", "text/html; charset=big5", "text/html; charset=big5"),
         ("a1b2", "text/html; charset=big5", "text/html; charset=big5"),
+        ("release-1.2", "text/html", "text/html"),
+        ("mail.eml", "text/html", "application/octet-stream"),
+        ("part.1.3DS", "text/html", "application/octet-stream"),
+        ("mail.eml", "message/rfc822", "message/rfc822"),
     ],
 )
-def test_html_gives_way_to_the_known_type_of_a_file(
+def test_html_gives_way_to_the_extension_of_a_file(
     routes: list[Route], tmp_path: Path, name: str, sent: str, expected: str
 ) -> None:
     (tmp_path / name).write_bytes(b"<script>")
