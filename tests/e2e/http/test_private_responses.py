@@ -9,6 +9,7 @@ from http.client import HTTPConnection, HTTPMessage
 from pathlib import Path
 
 import bcrypt
+import jwt
 import pytest
 
 from e2e.conftest import Shared
@@ -19,6 +20,7 @@ CDN, VISITOR = "127.0.0.1", "127.0.0.9"
 HASH = bcrypt.hashpw(b"pw", bcrypt.gensalt(4)).decode()
 LOGIN = f'{{ use = "basic_auth", users.ann = "{HASH}" }}'
 CREDENTIALS = {"Authorization": "Basic " + base64.b64encode(b"ann:pw").decode()}
+SECRET = "0123456789abcdef" * 4
 PUBLIC = "public, max-age=60, s-maxage=600"
 
 
@@ -46,6 +48,8 @@ def port(shared: Shared, app: str, tmp_path: Path) -> int:
         files = {{ path = "/files/", files = "{tmp_path}", plugins = {LOGIN} }}
         fixed = {{ path = "/fixed/", respond = {{ status = 200, body = "a" }}, plugins = {LOGIN} }}
         office = {{ path = "/office/", plugins = {{ use = "ip_filter", allow = "192.0.2.7" }} }}
+        session = {{ path = "/session/", plugins = {{ use = "forward_auth", url = "http://{app}/verify" }} }}
+        token = {{ path = "/token/", plugins = {{ use = "jwt", algorithms = "HS256", secret = "{SECRET}" }} }}
         blocks = {{ path = "/blocks/", plugins = {{ use = "ip_filter", deny = "192.0.2.8" }} }}
     """).port
 
@@ -77,6 +81,14 @@ def test_a_cdn_may_not_store_a_protected_response(port: int) -> None:
 def test_public_routes_and_direct_clients_keep_their_cache_headers(port: int) -> None:
     for path, source in (("/", CDN), ("/blocks/", CDN), ("/login/", VISITOR)):
         assert fetch(port, path, CREDENTIALS, source)[1].get_all("Cache-Control") == [PUBLIC], path
+
+
+def test_an_unlisted_cdn_may_not_store_what_a_session_protects(port: int) -> None:
+    token = jwt.encode({"sub": "ann", "exp": 2**32}, jwt.Key.load(SECRET, "HS256"), "HS256")
+    for path, sent in (("/session/", {"Cookie": "id=1"}), ("/token/", {"Authorization": f"Bearer {token}"})):
+        status, headers = fetch(port, path, sent, VISITOR)
+
+        assert (status, headers.get_all("Cache-Control")) == (200, ["private, max-age=60"]), path
 
 
 def test_a_cache_that_sends_a_proxy_header_may_not_store_it_either(shared: Shared, app: str) -> None:
