@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 import pytest
 
-from lb.http.proxy_trust import HOPS_MAX
+from lb.http.client_info import direct_client
+from lb.http.proxy_trust import HOPS_MAX, ProxyTrust
 from lb.http.relayed_clients import relayed_stranger
 from lb.model import Listener
 from lb.net.cidr import Networks
@@ -36,8 +38,9 @@ PLUGINS: Final = Path(__file__).parents[2] / "plugins"
 )
 def test_every_forwarding_header_can_name_a_stranger(lines: str, stranger: str) -> None:
     networks = Networks(["10.0.0.0/8", FRIEND])
+    block = f"\r\n{lines}\r\n".encode()
 
-    assert relayed_stranger(WEB, "10.1.1.1", f"\r\n{lines}\r\n".encode(), networks) == stranger
+    assert relayed_stranger(WEB, direct_client("10.1.1.1"), block, networks) == stranger
 
 
 @pytest.mark.parametrize(
@@ -59,11 +62,29 @@ def test_only_private_ranges_and_local_senders_are_doubted(
     block, networks = f"\r\nX-Real-IP: {STRANGER}\r\n".encode(), Networks([network])
     request = f"GET /\nX-Real-IP: {STRANGER}"
 
-    assert bool(relayed_stranger(WEB, sender, block, networks)) == is_refused
-    assert not relayed_stranger(Listener("web", (), declares_proxies=True), sender, block, networks)
+    assert bool(relayed_stranger(WEB, direct_client(sender), block, networks)) == is_refused
+    assert not relayed_stranger(replace(WEB, has_no_proxies=True), direct_client(sender), block, networks)
     for config in ({"allow": [network]}, {"deny": ["0.0.0.0/0", "::/0"], "exempt": [network]}):
         outcome = call(PLUGINS / "ip_filter.py", request, config=config, client=sender)
         assert (outcome.reply is not None) == is_refused
+
+
+@pytest.mark.parametrize(
+    ("peer", "chain", "is_refused"),
+    [
+        ("10.1.1.1", STRANGER, True),
+        ("10.1.1.1", "10.2.2.2", False),
+        ("127.0.0.1", STRANGER, False),
+        ("172.16.0.9", f"{STRANGER}, 10.1.1.1", False),
+    ],
+)
+def test_a_list_of_proxies_vouches_only_for_those_proxies(peer: str, chain: str, is_refused: bool) -> None:
+    listener = Listener("web", (), trusted_proxies=("172.16.0.9",))
+    block, networks = f"\r\nX-Forwarded-For: {chain}\r\n".encode(), Networks(["10.0.0.0/8", "127.0.0.1"])
+    info = ProxyTrust(listener).client_of(block, direct_client(peer))
+
+    assert bool(relayed_stranger(listener, info, block, networks)) == is_refused
+    assert not relayed_stranger(replace(listener, proxy_protocol=True), info, block, networks)
 
 
 @pytest.mark.parametrize(("entry", "is_refused"), [("10.0.0.0/8", True), ("10.1.1.1", False)])

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 from click.testing import CliRunner
 
 from e2e.conftest import Shared
 from e2e.sites.test_maintenance import run
-from harness.daemons.daemon import Backend, Daemon, until
+from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, Daemon, until
 from lb.cli.root import lb
 
 SITE = """
@@ -29,11 +31,11 @@ route.api = { path = "/api/", plugins = { use = "rate_limit", rate = "1/h", exem
 RELAYED = {"X-Forwarded-For": "198.51.100.9"}
 
 
-def explain(instance: Daemon, path: str) -> str:
+def explain(instance: Daemon, path: str, sender: str = "127.0.0.1") -> str:
     words = [
         "explain",
         "--client",
-        "127.0.0.1",
+        sender,
         "-H",
         "X-Real-IP: 198.51.100.9",
         f"http://shop.example{path}",
@@ -60,6 +62,18 @@ def test_an_undeclared_proxy_does_not_lend_its_access(
     instance = shared(config.replace("LISTENER", "trusted_proxies = []"))
     assert [instance.ask(each, fields=RELAYED).status for each in paths] == [200] * 6
     run(instance, "maintenance", "off", "shop")
+
+
+def test_listing_a_cdn_does_not_vouch_for_another_proxy(shared: Shared, farm: list[Backend]) -> None:
+    rule = 'plugins = { use = "ip_filter", allow = "127.0.1.0/24" }'
+    config = (SITE + rule).replace("BACKEND", farm[0].address)
+    instance = shared(config.replace("LISTENER", 'trusted_proxies = "203.0.113.0/24"'))
+
+    for headers, status in (({}, 200), (RELAYED, 403)):
+        with closing(HTTPConnection("127.0.0.1", instance.port, WAIT_TIMEOUT_S, ("127.0.1.2", 0))) as client:
+            client.request("GET", "/", headers=headers)
+            assert client.getresponse().status == status
+    assert "or else list its own address in the rule" in explain(instance, "/", "127.0.1.2")
 
 
 def test_a_denied_page_has_no_format_but_may_have_a_file(
