@@ -13,6 +13,7 @@ import struct
 import sys
 from array import array
 from bisect import bisect_left, bisect_right
+from collections.abc import Callable
 from hashlib import sha256
 from ipaddress import IPv4Address
 from socket import AF_INET, AF_INET6, inet_pton
@@ -20,7 +21,7 @@ from typing import Final
 from zlib import crc32
 
 from lb.net.ip import client_cidr
-from lb.support.text_files import NOT_UTF8, decode_lines, is_blank, is_garbled
+from lb.support.text_files import NOT_UTF8, decode_lines, decode_text, is_blank, is_garbled
 
 DENY_FILE: Final = "deny_file"
 ALLOW_FILE: Final = "allow_file"
@@ -108,7 +109,7 @@ def parse_list(content: bytes, setting: str) -> tuple[list[int], list[int]]:
     ipv6: list[int] = []
     widens = setting == DENY_FILE
     for number, line in enumerate(decode_lines(content), 1):
-        entry = (line.partition("#")[0].partition(";")[0] if "#" in line or ";" in line else line).strip()
+        entry = _without_comment(line)
         if not entry:
             continue
         try:
@@ -125,6 +126,31 @@ def parse_list(content: bytes, setting: str) -> tuple[list[int], list[int]]:
         if number > ENTRIES_MAX and len(ipv4) + len(ipv6) > ENTRIES_MAX:
             raise ValueError(f"the file has more than {ENTRIES_MAX:,} entries")
     return ipv4, ipv6
+
+
+def finish_last_line(content: bytes, read_previous: Callable[[], bytes]) -> tuple[bytes, bool]:
+    """
+    Return the lines of an allow file that apply, and whether an entry was left out.
+
+    A last line without a line break may have been cut short into a stranger's address, so it applies only
+    if the previous list has the same entry. If that line is invalid, `content` is returned unchanged.
+    """
+    start = max(content.rfind(b"\n"), content.rfind(b"\r")) + 1
+    last = content[start:]
+    if not last:
+        return content, False
+    try:
+        parse_list(last + b"\n", ALLOW_FILE)
+    except ValueError:
+        return content, False
+    entry = _without_comment(decode_text(last, "replace"))
+    if not entry or entry in map(_without_comment, decode_lines(read_previous())):
+        return content + b"\n", False
+    return content[:start], True
+
+
+def _without_comment(line: str) -> str:
+    return (line.partition("#")[0].partition(";")[0] if "#" in line or ";" in line else line).strip()
 
 
 def _check_whole_file(content: bytes, setting: str) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -72,16 +73,16 @@ def test_a_failed_reload_can_return_to_the_previous_lists(tmp_path: Path) -> Non
 
 
 class Instance:
-    """A store for a `deny_file`, and the view of one worker. A new object is like a restart."""
+    """A store for a list of `ip_filter`, and the view of one worker. A new object is like a restart."""
 
-    def __init__(self, file: Path) -> None:
+    def __init__(self, file: Path, setting: str = "deny_file") -> None:
         path = file.with_name("lb.toml")
         path.write_text(
             '[instance]\ndata_dir = "state"\n'
             '[site.a]\nhost = "a.test"\ntls = false\nbackends = "10.0.0.1:80"\n'
-            f'plugins = {{ use = "ip_filter", deny_file = "{file.name}" }}\n'
+            f'plugins = {{ use = "ip_filter", {setting} = "{file.name}" }}\n'
         )
-        self.loaded, self.worker = load(str(path), {}), AddressLists()
+        self.loaded, self.worker = load(str(path), {}, at_start=True), AddressLists()
         self.store: ListStore = ListStore(lambda: self.worker.update(self.store.copies), 0)
         asyncio.run(self.store.preload(self.loaded.config))
         self.store.activate(self.loaded.config)
@@ -89,7 +90,7 @@ class Instance:
         self.copy = Path(self.store.copies[0][2])
 
     def poll(self) -> tuple[list[int], str]:
-        """Return which of 0.0.0.1 to 0.0.0.9 the worker denies after a poll, and the text of the alarm."""
+        """Return which of 0.0.0.1 to 0.0.0.9 the worker lists after a poll, and the text of the alarm."""
         asyncio.run(self.store.poll())
         [each] = self.worker.lists.values()
         assert each.networks is not None
@@ -280,3 +281,31 @@ def test_a_slow_download_that_fails_and_is_deleted_does_not_apply(
 
         patch.setattr(asyncio, "sleep", lambda _: asyncio.to_thread(file.unlink))
         assert instance.poll()[0] == [1]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "listed", "problem"),
+    [
+        ("0.0.0.1\n0.0.0.2\n", "0.0.0.1", [1], ""),
+        ("0.0.0.1\r\n0.0.0.2\r\n0.0.0.3 # Ann\r\n", "\ufeff0.0.0.1\r\n0.0.0.3", [1, 3], ""),
+        ("0.0.0.0/29\n0.0.0.5\n", "0.0.0.5", [5], ""),
+        ("0.0.0.1\n0.0.0.2\n", "0.0.0.1\n# 0.0.0.2", [1], ""),
+        ("0.0.0.1\n0.0.0.2\n0.0.0.57\n", "0.0.0.1\n0.0.0.5", [1], "admits nobody"),
+        ("0.0.0.0/29\n0.0.0.57\n", "0.0.0.5", [], "admits nobody"),
+        ("0.0.0.1\n", "<html>Not Found</html>", [1], "last valid list"),
+        ("0.0.0.1\n0.0.0.2\n", "typo\n0.0.0.1", [1, 2], "last valid list"),
+    ],
+)
+def test_an_allow_file_without_a_final_line_break_revokes_access_but_admits_no_stranger(
+    file: Path, before: str, after: str, listed: list[int], problem: str
+) -> None:
+    file.write_text(before)
+    running = Instance(file, "allow_file")
+    file.write_text(after)
+
+    for found, alarm in (running.poll(), Instance(file, "allow_file").poll()):
+        assert found == listed
+        assert problem in alarm
+        assert bool(alarm) == bool(problem)
+    with pytest.raises(ConfigErrors) if problem else nullcontext():
+        load(str(file.with_name("lb.toml")), {})

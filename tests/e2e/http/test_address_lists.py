@@ -109,7 +109,7 @@ def test_an_invalid_allow_file_fails_a_reload_but_not_a_restart(
         until(lambda: "has no line break" in instance.admin("/v1/overview").text, "the alarm")
         assert denied(instance, "/members") == {SECOND, EXEMPT}
 
-    file.write_text(SECOND)
+    file.write_text(f"{OTHERS}{FIRST}\n{SECOND}")
     check()
     refused = lb(instance, "reload")
     assert refused.status != 0
