@@ -19,6 +19,12 @@ WITH_FILE = SITE + 'plugins = { use = "redirect_map", file = "moved.map" }\nrout
     [
         b"/a /b",
         b"/a /b;\n",
+        b"/a,/b",
+        b"/a, /b,\n",
+        b"/a ; /b;;\n;;;\n",
+        b'"# moved, in May",\n,"/a","/b"\n',
+        b"\t/a\t\t/b\t\n",
+        "\u200b/a\u200d\xa0\u200e/b\u2060\n\ufeff/a /b\n".encode(),
         b"\xef\xbb\xbf/a\t/b ;\r\n\r\n",
         b"# caf\xe9\r/a /b; # caf\xe9\r",
         b"  \"/a\"   '/b';# why\n/a /b # again\n",
@@ -28,6 +34,22 @@ WITH_FILE = SITE + 'plugins = { use = "redirect_map", file = "moved.map" }\nrout
 )
 def test_files_as_people_save_them(content):
     assert build_table(parse_rows(content)) == {"/a": "/b"}
+
+
+@pytest.mark.parametrize(
+    ("line", "old", "new"),
+    [
+        ("/a,b /c;d", "/a,b", "/c;d"),
+        ("/a,b;/c", "/a,b", "/c"),
+        ('"/a,b",/c', "/a,b", "/c"),
+        ('"/a:" "/b,";', "/a:", "/b,"),
+        ("/a b\t/c", "/a b", "/c"),
+        ('/a b,"/c d"', "/a b", "/c d"),
+        ("/a\u200cb /c", "/a\u200cb", "/c"),
+    ],
+)
+def test_paths_can_contain_separators_and_joiners(line, old, new):
+    assert list(parse_rows(line.encode())) == [(old, new, 1)]
 
 
 def test_rows_are_normalised():
@@ -43,8 +65,18 @@ def test_rows_are_normalised():
 @pytest.mark.parametrize(
     ("content", "line", "message"),
     [
-        (b"/a /b\n/half", 2, "a space and its target"),
-        (b"/a /b /c", 1, "a space and its target"),
+        (b"/a /b\n/half", 2, "only an old path and its target"),
+        (b"/a,/b,301", 1, "only an old path and its target"),
+        (b"/a: /b", 1, "ends with a separator"),
+        (b"/a /b,", 1, "ends with a separator"),
+        (b"/a,/b # why", 1, "has a space"),
+        (b"/a,/b;/c", 1, "several separators"),
+        (b"source\ttarget\n/a\t/b", 1, "title row"),
+        (b"Old URL,New URL\n/a,/b", 1, "title row"),
+        (b"Redirects 2024/25\n/a,/b", 1, "title row"),
+        (b"http://shop.test/a,http://shop.test/b", 1, "scheme and host"),
+        (b"a /b", 1, "must start with /"),
+        (b"/a /b /c", 1, "only an old path and its target"),
         (b"/a /b\n/%61 /c", 2, "another target in line 1"),
         (b"/in /a\n/a /b?x\n/b /%61#y", 2, "loop"),
         (b"~^/a /b;", 1, "exact path"),
