@@ -43,6 +43,23 @@ def test_patterns_mean_the_same_as_in_routes(pattern, value, status):
     assert call(plugin, "GET /").received.status == 200
 
 
+@pytest.mark.parametrize(
+    ("pattern", "statuses"),
+    [
+        ("", [403, 403, 200]),
+        ("=", [403, 403, 200]),
+        ("~^$", [403, 403, 200]),
+        ("~^-?$", [403, 403, 200]),
+        (["*Bot*", ""], [403, 403, 200]),
+        ("*", [200, 403, 403]),
+    ],
+)
+def test_a_missing_header_counts_as_empty(pattern, statuses):
+    plugin = make(PLUGIN, {"deny": {"user-agent": pattern}})
+    requests = ("GET /", "GET /\nUser-Agent:", "GET /\nUser-Agent: Firefox")
+    assert [call(plugin, each).received.status for each in requests] == statuses
+
+
 def test_any_header_is_enough_and_refusals_are_counted():
     context = FakeContext()
     plugin = make(PLUGIN, {"deny": {"user-agent": "*Bot*", "referer": "*spam*"}, "status": 410}, context)

@@ -8,7 +8,7 @@ from typing import Final
 from lb.builtin.header_filter.substrings import Substrings
 from lb.http.reply import Reply
 from lb.http.routes.match_values import Values
-from lb.http.routes.value_patterns import ValuePattern
+from lb.http.routes.value_patterns import PatternKind, ValuePattern
 from lb.http.work_budget import SHORT_PATH_CHARS_MAX
 from lb.plugin.message_state import RequestState, headers_of_request
 from lb.support.memo import memoise
@@ -23,18 +23,21 @@ class HeaderRule:
         self.name = name
         self._literals = Substrings([each.needle for each in patterns if each.needle])
         self._others = [each for each in patterns if not each.needle]
+        self._matches_missing = any(
+            each.matches([""]) for each in patterns if each.kind is not PatternKind.PRESENT
+        )
         self._verdicts: dict[str, bool] = {}
 
     def matches(self, req: RequestState) -> bool:
         """
-        Whether a pattern matches one of the header's values.
+        Whether a pattern matches one of the header's values. A missing header is empty, except to "*".
 
         Raises:
             ClientError: The request's work budget is used up.
         """
         values = headers_of_request(req).all(self.name)
         if not values:
-            return False
+            return self._matches_missing
         lines = values[0] if len(values) == 1 else "\n".join(values)
         if len(lines) > SHORT_PATH_CHARS_MAX:
             with req._head.work_budget():
