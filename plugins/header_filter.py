@@ -7,6 +7,7 @@ There is no `allow`, because a client chooses its headers, so they cannot contro
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final
 
 from lb.builtin.header_filter.hooks import HeaderRule, HeaderRules
@@ -49,30 +50,36 @@ class HeaderFilter(Plugin["HeaderFilter.Config"], ExplainsVerdict):
                 check_readable_header(name)
                 _check_patterns(name, sources)
 
+        @cached_property
+        def rules(self) -> list[HeaderRule]:
+            """The indexed patterns, which all entries with these settings share."""
+            return [
+                HeaderRule(name.lower(), list(map(ValuePattern, each))) for name, each in self.deny.items()
+            ]
+
+        @cached_property
+        def whole_user_agent(self) -> str:
+            """The first exact pattern without "=". A crawler's name is only a part of its User-Agent."""
+            sources = (x for name, each in self.deny.items() if name.lower() == "user-agent" for x in each)
+            return next(
+                (x for x in sources if x and x[0] != "=" and ValuePattern(x).kind is PatternKind.EXACT), ""
+            )
+
     def start(self) -> None:
-        """Index the patterns, and install the hook."""
-        rules = []
-        for name, sources in self.config.deny.items():
-            rules.append(HeaderRule(name.lower(), list(map(ValuePattern, sources))))
-            if name.lower() == "user-agent":
-                self._warn_about_whole_values(sources)
-        self._rules = HeaderRules(rules, reply(self.config.status), self.ctx.count("denied"))
+        """Install the hook."""
+        if self.config.whole_user_agent:
+            self.ctx.log.warning(
+                '"%s" matches only the whole value of User-Agent; to match a part, write "*Name*" or'
+                ' "~One|Other", and otherwise put "=" before it',
+                self.config.whole_user_agent,
+            )
+        self._rules = HeaderRules(self.config.rules, reply(self.config.status), self.ctx.count("denied"))
         self.on_request = self._rules.on_request
 
     def explain(self, req: Request) -> str:
         """Name the header that matches."""
         name = self._rules.matching_header(req)
         return f"the header {name} matches deny" if name else ""
-
-    def _warn_about_whole_values(self, sources: list[str]) -> None:
-        """A crawler's name is only a part of its User-Agent, and nginx's users expect an expression."""
-        exact = (x for x in sources if x and x[0] != "=" and ValuePattern(x).kind is PatternKind.EXACT)
-        if first := next(exact, ""):
-            self.ctx.log.warning(
-                '"%s" matches only the whole value of User-Agent; to match a part, write "*Name*" or'
-                ' "~One|Other", and otherwise put "=" before it',
-                first,
-            )
 
 
 def _check_patterns(name: str, sources: list[str]) -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from dataclasses import dataclass
+from functools import cached_property
 from socket import AF_INET, AF_INET6, inet_pton
 from typing import Final
 
@@ -73,22 +74,37 @@ class IpFilter(Plugin["IpFilter.Config"], ExplainsVerdict, FiltersAddresses):
             if not 400 <= self.status <= 599:
                 raise ValueError("status must be between 400 and 599")
 
+        # These may be large, so all entries with the same settings share them.
+
+        @cached_property
+        def ranges(self) -> tuple[list[int], list[bool | None]]:
+            """The address space, partitioned by `allow` and `deny`."""
+            rules = [(each, True) for each in self.allow] + [(each, False) for each in self.deny]
+            return flatten_spans([cidr_to_span(name, allowed) for name, allowed in rules if name != "unix"])
+
+        @cached_property
+        def exempt_ranges(self) -> tuple[list[int], list[bool | None]]:
+            """The address space, partitioned by `exempt`."""
+            return flatten_spans([cidr_to_span(name, True) for name in self.exempt if name != "unix"])
+
+        @cached_property
+        def single_addresses(self) -> Networks:
+            """The addresses that are admitted individually."""
+            return Networks(each for each in (*self.allow, *self.exempt) if each.endswith(_SINGLE))
+
     def start(self) -> None:
-        """Partition the address space into allowed and denied ranges."""
+        """Open the files, and install the hook."""
         config = self.config
         self._default = not (config.allow or config.allow_file)
         # The proxy makes the responses behind an allowlist private.
         denies_all = any(each.endswith("/0") for each in config.deny)
         self.is_allowlist = not self._default or (denies_all and bool(config.exempt))
         self._exempt_proxies = Networks(config.exempt if config.allow_file and not denies_all else [])
-        self._listed = Networks(each for each in (*config.allow, *config.exempt) if each.endswith(_SINGLE))
-        rules = [(each, True) for each in config.allow] + [(each, False) for each in config.deny]
-        decisions = [allowed for name, allowed in rules if name == "unix"]
-        self._unix = "unix" in config.exempt or (all(decisions) if decisions else self._default)
-        spans = [cidr_to_span(name, allowed) for name, allowed in rules if name != "unix"]
-        self._starts, self._decisions = flatten_spans(spans)
-        spans = [cidr_to_span(name, True) for name in config.exempt if name != "unix"]
-        self._exempt_starts, self._exempt = flatten_spans(spans)
+        self._listed = config.single_addresses
+        is_unix_allowed = "unix" not in config.deny and ("unix" in config.allow or self._default)
+        self._unix = "unix" in config.exempt or is_unix_allowed
+        self._starts, self._decisions = config.ranges
+        self._exempt_starts, self._exempt = config.exempt_ranges
         self._deny_files = [self.ctx.address_list(DENY_FILE, path) for path in config.deny_file]
         self._allow_files = [self.ctx.address_list(ALLOW_FILE, path) for path in config.allow_file]
         self._files = (*self._deny_files, *self._allow_files)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import marshal
 from collections.abc import Mapping, Sequence
 from dataclasses import field
+from hashlib import sha256
 from typing import Any, Final
 
 from lb.config.sections.schema import Config
@@ -21,11 +22,12 @@ _MARSHAL_VERSION: Final = 2  # The output of later versions depends on which obj
 
 
 def fingerprint(value: Any) -> bytes:
-    """Serialise plain values for comparison. Unlike `==`, this tells `1` from `true`, and sees key order."""
+    """Return a digest of plain values. Unlike `==`, it tells `1` from `true`, and sees key order."""
     try:
-        return marshal.dumps(value, _MARSHAL_VERSION)
+        serialised = marshal.dumps(value, _MARSHAL_VERSION)
     except ValueError:  # The value contains a date, a time or a `GeneratedKey`.
-        return ascii(value).encode()
+        serialised = ascii(value).encode()
+    return sha256(serialised).digest()
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,6 @@ the controller early in its startup (see `fork_parser`). Later parsers run as
 from __future__ import annotations
 
 import gc
-import hashlib
 import io
 import json
 import os
@@ -27,6 +26,8 @@ from contextlib import redirect_stderr, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import IO, Any, NoReturn, TypedDict
+
+import orjson
 
 from lb.config.files.certificates import CheckedPairs, preload_certificate_library
 from lb.config.load import (
@@ -51,6 +52,7 @@ from lb.ipc.forked_process import ForkedProcess
 from lb.ipc.message import Message, encode_message
 from lb.support.gc_control import gc_paused
 from lb.support.linux import close_fds_except, create_memfd, set_parent_death_signal
+from lb.support.text_pool import POOL_KEY, TextPool, add_if_long
 from lb.support.typed_json import from_json
 
 PARSE_TIMEOUT_S = 120.0  # The largest config needs about 10 s of CPU time, at a low priority.
@@ -60,6 +62,7 @@ SEARCH_MAX_S = 2.0  # Seconds for which the search for `.htaccess` files may del
 CERT_GRACE_S = 10.0  # Seconds to wait for a certificate and key to match while being replaced.
 OUTPUT_BYTES_MAX = 128 * 1024 * 1024  # 4 MiB of plain addresses expand to about 80 MiB.
 STDERR_BYTES_MAX = 64 * 1024
+_OWNER_KEY = "*owner"  # See `PluginEntry.owner`.
 STDIN, STDOUT, STDERR = 0, 1, 2
 
 
@@ -290,7 +293,7 @@ def parse(
     data = loaded_config_to_dict(loaded)
     if request.at_start or request.for_upgrade:
         data["checked_pairs"] = loaded.checked_pairs
-    digest = hashlib.sha256(fingerprint(data["config"])).hexdigest()
+    digest = fingerprint(data["config"]).hex()
     if digest == request.known_digest:
         data["config"] = None
     return ConfigValid(build, data, digest)
@@ -328,20 +331,48 @@ def config_to_dict(config: Config) -> dict[str, Any]:
     Convert a config to JSON data, including its secrets.
 
     Unset values are omitted: with thousands of upstreams nearly all values are defaults, and each
-    one would be validated again on loading.
+    one would be validated again on loading. A long plugin entry that routes share appears only once.
     """
     data = config.model_dump(
         mode="json", context=DUMP_PLAINTEXT, exclude_unset=True, exclude=set(LARGE_SECTIONS)
     )
-    for kind in LARGE_SECTIONS:
-        if kind in config.model_fields_set:
-            data[kind] = {name: _table_to_dict(table) for name, table in getattr(config, kind).items()}
-    return data
+    pool: TextPool = {}
+    for kind in filter(config.model_fields_set.__contains__, LARGE_SECTIONS):
+        data[kind] = {}
+        for name, table in getattr(config, kind).items():
+            data[kind][name], settings = _table_to_dict(table)
+            pool |= settings
+    return data | {POOL_KEY: pool} if pool else data
 
 
 @cached_per_section
-def _table_to_dict(table: Section) -> dict[str, Any]:
-    return table.model_dump(mode="json", context=DUMP_PLAINTEXT, exclude_unset=True)
+def _table_to_dict(table: Section) -> tuple[dict[str, Any], TextPool]:
+    """Return a table as JSON data, and the long plugin entries to which it refers."""
+    data = table.model_dump(mode="json", context=DUMP_PLAINTEXT, exclude_unset=True)
+    pool: TextPool = {}
+    for index, entry in enumerate(data.get("plugins", ())):
+        own = {key: value for key, value in entry.items() if key == _OWNER_KEY}  # It differs between sites.
+        rest = {key: value for key, value in entry.items() if key != _OWNER_KEY}
+        if digest := add_if_long(pool, orjson.dumps(rest).decode()):
+            data["plugins"][index] = own | {POOL_KEY: digest}
+    return data, pool
+
+
+def with_pooled_entries(data: Any) -> Any:
+    """Resolve the references in a result of `config_to_dict`. Equal entries then share their values."""
+    if POOL_KEY not in data:
+        return data
+    pool = {digest: orjson.loads(text) for digest, text in data[POOL_KEY].items()}
+
+    def resolve(table: dict[str, Any]) -> dict[str, Any]:
+        shared = pool[table[POOL_KEY]] if POOL_KEY in table else {}
+        return shared | {key: value for key, value in table.items() if key != POOL_KEY}
+
+    routes = {
+        name: route | {"plugins": list(map(resolve, route["plugins"]))} if "plugins" in route else route
+        for name, route in data["route"].items()
+    }
+    return {key: value for key, value in data.items() if key != POOL_KEY} | {"route": routes}
 
 
 def loaded_config_to_dict(loaded: LoadedConfig, config_json: object = None) -> LoadedConfigJson:
@@ -368,7 +399,7 @@ def loaded_config_from_dict(
     """
     validate = Config.model_validate if tables is None else tables.validate
     return LoadedConfig(
-        config=known or validate(data["config"]),
+        config=known or validate(with_pooled_entries(data["config"])),
         files=tuple(data["files"]),
         digest=data["digest"],
         warnings=tuple(data["warnings"]),
