@@ -71,11 +71,15 @@ def new_context(side: int) -> ssl.SSLContext:
     `ssl.create_default_context` rejects CA certificates that lack extensions required by RFC 5280.
     Those from `openssl req -x509` lack some, and curl, nginx and browsers accept them, so strict
     verification is off.
+
+    Each trusted certificate ends a chain, as in curl and Go. By default, OpenSSL demands a root, which the
+    CA file of a Kubernetes cluster or a company's department may lack.
     """
     context = ssl.SSLContext(side)
     _use_system_ciphers(context)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if side == ssl.PROTOCOL_TLS_SERVER:
         context.set_ciphers(SERVER_CIPHERS)
         _disable_large_groups(context)

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from certificates.test_acme_invalid_responses import FaultyCa, answer, faulty_ca, order_request
+from certificates.test_acme_invalid_responses import NAME, FaultyCa, answer, faulty_ca, order_request
 from certificates.test_acme_retries import fail_first, problem
 from lb.certificates.order import order
 from lb.certificates.order import order_messages as msg
@@ -79,6 +79,51 @@ def test_failed_order_is_replaced(
     faulty_ca.overrides["/order/1"] = lambda: answer(body, status)
 
     assert not run_order(second_attempt).pem.endswith(second_attempt.unfinished.key)
+
+
+def set_challenge(ca: FaultyCa, status: str, error: str = "") -> None:
+    """Keep the authorization pending, with a challenge that has this status and error code."""
+    challenge = {"type": "http-01", "url": f"{ca.url}/challenge", "token": "A" * 43, "status": status}
+    challenge |= {"error": problem(error)} if error else {}
+    body = {"status": "pending", "identifier": {"type": "dns", "value": NAME}, "challenges": [challenge]}
+    ca.overrides["/authz"] = lambda: answer(body)
+    ca.overrides["/challenge"] = lambda: answer(challenge, Link=f'<{ca.url}/authz>;rel="up"')
+
+
+@pytest.mark.parametrize(
+    ("status", "expected"),
+    [
+        ("pending", msg.OrderFailed("refused", "because (connection)")),
+        ("processing", msg.OrderFailed("transient", "the CA did not complete the order within 0 s")),
+    ],
+)
+def test_a_challenge_with_an_error_is_awaited_only_if_the_ca_retries_it(
+    faulty_ca: FaultyCa, monkeypatch: pytest.MonkeyPatch, status: str, expected: msg.OrderFailed
+) -> None:
+    monkeypatch.setattr(order, "ORDER_TIMEOUT_S", 0)
+    set_challenge(faulty_ca, status, "connection")
+
+    assert run_order(order_request(faulty_ca)) == expected
+
+
+@pytest.mark.parametrize(
+    ("status", "error", "requests"),
+    [
+        ("pending", "connection", ["/order", "/challenge"]),
+        ("pending", "serverInternal", ["/order", "/challenge"]),
+        ("pending", "", ["/challenge"]),
+        ("processing", "connection", []),
+    ],
+)
+def test_a_pending_order_is_kept_only_with_a_validation_in_progress(
+    faulty_ca: FaultyCa, second_attempt: msg.OrderRequest, status: str, error: str, requests: list[str]
+) -> None:
+    set_status(faulty_ca, "pending")
+    set_challenge(faulty_ca, status, error)
+
+    run_order(second_attempt)
+
+    assert [each for each in faulty_ca.asked if each in ("/order", "/challenge")] == requests
 
 
 @pytest.mark.slow

@@ -67,6 +67,14 @@ def test_only_equal_settings_share_a_context() -> None:
     assert [trusts(each, CA) for each in contexts] == [True, True, False, True, False, True, True]
 
 
+def test_an_intermediate_ca_is_trusted_without_its_root_and_its_siblings() -> None:
+    own, sibling = CA.create_child_ca(), CA.create_child_ca()
+
+    context = context_for(ca_certs=own.cert_pem.bytes())
+
+    assert [trusts(context, each) for each in (own, sibling, CA)] == [True, False, False]
+
+
 def test_unused_context_is_freed() -> None:
     reference = weakref.ref(context_for())
 

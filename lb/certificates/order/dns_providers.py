@@ -9,7 +9,6 @@ module.
 from __future__ import annotations
 
 import socket
-import ssl
 import subprocess
 from collections.abc import Callable
 from typing import Any, Final, Literal, NamedTuple
@@ -23,6 +22,7 @@ import requests
 from dns.name import Name
 
 from lb.certificates.order.order_messages import DnsSettings
+from lb.certificates.order.tls_adapter import TlsAdapter
 from lb.errors import error_reason
 from lb.support.host_port import split_host_port
 from lb.support.user_agent import USER_AGENT
@@ -120,27 +120,19 @@ def _update_cloudflare(settings: DnsSettings, action: Action, record: TxtRecord)
             _call_cloudflare(token, "DELETE", f"{path}/{each['id']}")
 
 
-def system_ca_file() -> str | Literal[True]:
-    """
-    Return the `verify` argument that makes `requests` trust the system's CAs, like the rest of Accord.
-
-    If the system has no CA file, the result is True, which selects the list that `requests` includes.
-    """
-    return ssl.get_default_verify_paths().cafile or True
-
-
 def _call_cloudflare(token: str, method: str, path: str, **arguments: Any) -> Any:
     """Send an API request and return its `result`. A record that already exists is not an error."""
     try:
-        response = requests.request(
-            method,
-            CLOUDFLARE_API + path,
-            headers={"Authorization": f"Bearer {token}", "User-Agent": USER_AGENT},
-            timeout=REQUEST_TIMEOUT_S,
-            allow_redirects=False,
-            verify=system_ca_file(),
-            **arguments,
-        )
+        with requests.Session() as session:
+            session.mount("https://", TlsAdapter())
+            response = session.request(
+                method,
+                CLOUDFLARE_API + path,
+                headers={"Authorization": f"Bearer {token}", "User-Agent": USER_AGENT},
+                timeout=REQUEST_TIMEOUT_S,
+                allow_redirects=False,
+                **arguments,
+            )
     except (requests.RequestException, ValueError) as error:
         raise DnsChallengeError(f"cannot reach {CLOUDFLARE_API}: {error_reason(root_cause(error))}") from None
     try:

@@ -30,14 +30,14 @@ from josepy.json_util import field
 from josepy.jwa import ES256
 from josepy.jwk import JWKEC
 from requests import PreparedRequest, RequestException, Response, exceptions
-from requests.adapters import HTTPAdapter
 
 from lb.certificates.holds import ACCOUNT, ACCOUNT_HOLD_MAX_S
 from lb.certificates.order import order_messages as msg
 from lb.certificates.order.dns_challenge import DnsChallenge
-from lb.certificates.order.dns_providers import DnsChallengeError, root_cause, system_ca_file
+from lb.certificates.order.dns_providers import DnsChallengeError, root_cause
 from lb.certificates.order.key_change import move_account
 from lb.certificates.order.rate_limits import limit_scope, retry_after_s
+from lb.certificates.order.tls_adapter import TlsAdapter
 from lb.certificates.schedule import ARI_ERROR_INTERVAL_S
 from lb.errors import error_reason
 from lb.net.x509_builder import cert_to_pem, generate_key, key_to_pem
@@ -48,6 +48,7 @@ RESPONSE_BYTES_MAX: Final = 1 << 20  # Per response. The largest is a certificat
 REQUEST_TIMEOUT_S: Final = 15  # Inactivity timeout, after which the request is retried.
 POLL_MAX_S: Final = 3  # Between two polls of an order, whatever Retry-After says.
 FIRST_POLL_S: Final = 0.2  # An immediate poll would find the validation still pending.
+VALIDATION_POLL_S: Final = 1.0
 SESSION_MAX_S: Final = 600.0  # After this time, the directory and `acme.ca` are read again.
 RETRY_DELAYS_S: Final = (0.5, 1.0, 2.0)  # Delay before each retry of a request.
 # Once a certificate may have been issued, a new order would count against the CA's rate limits.
@@ -61,7 +62,7 @@ ARI_INVALID_RETRY_AFTER_S: Final = 6 * 3600  # Used in place of a malformed Retr
 TRANSIENT_CODES: Final = ("badNonce", "serverInternal")
 
 
-class SizeLimitedAdapter(HTTPAdapter):
+class SizeLimitedAdapter(TlsAdapter):
     """An HTTP adapter that limits the size of a response body after decompression."""
 
     def send(self, request: PreparedRequest, *args: Any, **kwargs: Any) -> Response:
@@ -234,6 +235,25 @@ class AcmeClient(client.ClientV2):
                 self.replaces = ""
         return super()._post(*args, **kwargs)
 
+    def poll_authorizations(
+        self, orderr: messages.OrderResource, deadline: datetime
+    ) -> messages.OrderResource:
+        """Wait while the CA is validating. The library would also wait for a CA that has given up."""
+        while _is_validating(orderr := self.with_authorizations(orderr)):
+            if datetime.now() >= deadline:
+                raise errors.TimeoutError
+            time.sleep(VALIDATION_POLL_S)
+        return orderr
+
+    def with_authorizations(self, order: messages.OrderResource) -> messages.OrderResource:
+        """Return an order with its current authorizations. Raise ValidationError if one has failed."""
+        urls = order.body.authorizations
+        found = [self._authzr_from_response(self._post_as_get(url), uri=url) for url in urls]
+        if failed := [each for each in found if _has_failed(each.body)]:
+            raise errors.ValidationError(failed)
+        current: messages.OrderResource = order.update(authorizations=found)
+        return current
+
     @classmethod
     def retry_after(cls, response: Response, default: int) -> datetime:
         """Return when to poll next. The library would sleep for as long as Retry-After says."""
@@ -242,6 +262,25 @@ class AcmeClient(client.ClientV2):
             return min(super().retry_after(response, default), latest)
         except OverflowError:
             return latest
+
+
+def _is_validating(order: messages.OrderResource) -> bool:
+    return any(each.body.status == messages.STATUS_PENDING for each in order.authorizations)
+
+
+def _has_failed(authorization: messages.Authorization) -> bool:
+    """
+    Return whether a validation has failed, and the CA will not repeat it by itself.
+
+    A CA that retries keeps the challenge `processing` (RFC 8555 8.2). step-ca leaves it `pending`.
+    """
+    if authorization.status == messages.STATUS_VALID:
+        return False
+    is_open = authorization.status == messages.STATUS_PENDING
+    return any(
+        each.error and not (is_open and each.status == messages.STATUS_PROCESSING)
+        for each in authorization.challenges
+    )
 
 
 def is_transient(error: Exception) -> bool:
@@ -274,16 +313,10 @@ _TRANSIENT: Final = (
 
 def _connect(request: msg.Request, signer: JWKEC | None = None) -> tuple[AcmeClient, RetryingAcmeHttpClient]:
     """Fetch the CA's directory. Without `signer`, only unauthenticated requests are possible."""
-    net = RetryingAcmeHttpClient(
-        signer,
-        alg=ES256,
-        verify_ssl=request.ca or system_ca_file(),  # type: ignore[arg-type]  # It may be a path.
-        user_agent=USER_AGENT,
-        timeout=REQUEST_TIMEOUT_S,
-    )
+    net = RetryingAcmeHttpClient(signer, alg=ES256, user_agent=USER_AGENT, timeout=REQUEST_TIMEOUT_S)
     # The CA's URLs could point anywhere, including the local network, so allow only HTTPS.
     del net.session.adapters["http://"]
-    net.session.mount("https://", SizeLimitedAdapter())
+    net.session.mount("https://", SizeLimitedAdapter(request.ca))
     return AcmeClient(AcmeClient.get_directory(request.directory, net), net), net
 
 
@@ -415,13 +448,17 @@ def _resume_order(
     key = order.key.encode()
     try:
         body = messages.Order.from_json(ca._post_as_get(order.url).json())
+        placed = messages.OrderResource(uri=order.url, body=body, csr_pem=make_csr(key, [name]))
+        if body.status == messages.STATUS_PENDING:  # A DNS-01 order is kept only after its validation.
+            _repeat_http_challenges(ca, net, ca.with_authorizations(placed))
         if body.status == messages.STATUS_READY:
-            placed = messages.OrderResource(uri=order.url, body=body, csr_pem=make_csr(key, [name]))
             with _ignore_order_state_errors(net):
                 ca.begin_finalization(placed)
             body = messages.Order.from_json(ca._post_as_get(order.url).json())
         if body.status == messages.STATUS_VALID and body.certificate:
             return msg.Issued(_validate_chain(ca._post_as_get(body.certificate).text, key, name) + order.key)
+    except errors.ValidationError as error:
+        reason = format_error(error)
     except errors.Error as error:
         if isinstance(error, CaLimitError) or (is_transient(error) and not isinstance(error, NotFoundError)):
             raise
@@ -432,6 +469,16 @@ def _resume_order(
         reason = format_error(body.error) if body.error else "it is invalid"
     report(msg.OrderWarning(f"the previous order has failed, so a new one is placed: {reason}"))
     return None
+
+
+def _repeat_http_challenges(
+    ca: AcmeClient, net: RetryingAcmeHttpClient, placed: messages.OrderResource
+) -> None:
+    """Ask again for each validation that the CA does not report as running, because it may have lost it."""
+    for challenge in _pending_challenges(placed, challenges.HTTP01):
+        if challenge.status == messages.STATUS_PENDING:
+            with _ignore_order_state_errors(net):
+                ca.answer_challenge(challenge, challenge.response(net.key))
 
 
 def _pending_challenges(
