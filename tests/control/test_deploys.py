@@ -12,7 +12,7 @@ import pytest
 
 from lb.admin.peers.deploy_reports import COUNTERS, DeployReport, DeployView
 from lb.balance.canary_analysis import GROUPS, StepCounts, Tally
-from lb.control.traffic.deploys import decide_stage_change, limit_old_transfers
+from lb.control.traffic.deploys import DeployRunner, decide_stage_change, limit_old_transfers
 from lb.registry.deploys import Deploy, DeploySettings, DeployStage, StepResult, VersionFigures
 from lb.registry.values import Actor, ChangeStamp
 
@@ -128,6 +128,34 @@ def test_required_traffic_is_awaited_even_if_no_old_backend_is_healthy() -> None
 
     assert change is not None
     assert change.to is DeployStage.SHIFTING
+
+
+@pytest.mark.parametrize(
+    ("unhealthy_at", "aborted_at"), [({0, 100, 200}, 200), ({400}, None), ({200, 400, 500}, 500)]
+)
+async def test_the_health_timeout_counts_from_the_start_of_a_problem(
+    monkeypatch: pytest.MonkeyPatch, unhealthy_at: set[int], aborted_at: int | None
+) -> None:
+    settings = replace(IDLE.settings, step_time_s=1800, health_timeout_s=120)
+    waiting = replace(IDLE, settings=settings, stage=DeployStage.WAITING, step=0)
+    proposed = []
+
+    async def view_deploys(*_: object) -> dict[str, DeployView]:
+        return {"app": view(waiting, healthy_new=int(clock.now not in unhealthy_at))}
+
+    async def propose(command: Any, _term: int) -> None:
+        proposed.append((clock.now, command.to))
+
+    clock, registry = SimpleNamespace(now=0), SimpleNamespace(deploys={"app": waiting})
+    replica = SimpleNamespace(is_ready_leader=True, term=1, registry=registry, propose=propose)
+    parts: Any = SimpleNamespace(name="a"), SimpleNamespace(replica=replica)
+    runner = DeployRunner(*parts)
+    monkeypatch.setattr("lb.control.traffic.deploys.view_deploys", view_deploys)
+    monkeypatch.setattr("lb.control.traffic.deploys.monotonic", lambda: clock.now)
+    for clock.now in range(0, 700, 100):
+        await runner._check_deploys()
+
+    assert proposed == ([(aborted_at, DeployStage.ABORTED)] if aborted_at else [])
 
 
 @pytest.mark.parametrize(

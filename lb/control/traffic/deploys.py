@@ -53,11 +53,14 @@ class StageChange:
     reason: str = ""
 
 
-def decide_stage_change(view: DeployView, elapsed_s: float, unseen: Sequence[str] = ()) -> StageChange | None:
+def decide_stage_change(
+    view: DeployView, elapsed_s: float, unseen: Sequence[str] = (), unhealthy_s: float = 0.0
+) -> StageChange | None:
     """
     Return what happens to a deploy that has been in its stage or step for `elapsed_s`, if anything.
 
     `unseen` are the members that have not reported for long enough to show whether they have traffic.
+    `unhealthy_s` is the time for which the view has had problems without a break.
     """
     if len(view.reports) <= len(view.missing):
         return None
@@ -72,14 +75,14 @@ def decide_stage_change(view: DeployView, elapsed_s: float, unseen: Sequence[str
         reason = "the config no longer has the upstream, or gives it primary or own_backends"
         return StageChange(DeployStage.ABORTED, reason=reason)
     if view.deploy.stage is DeployStage.WAITING:
-        return _decide_while_waiting(view, elapsed_s)
+        return _decide_while_waiting(view, elapsed_s, unhealthy_s)
     return _decide_while_shifting(view, elapsed_s, unseen)
 
 
-def _decide_while_waiting(view: DeployView, elapsed_s: float) -> StageChange | None:
+def _decide_while_waiting(view: DeployView, elapsed_s: float, unhealthy_s: float) -> StageChange | None:
     settings = view.deploy.settings
     if view.problems:
-        if elapsed_s < settings.health_timeout_s:
+        if unhealthy_s < settings.health_timeout_s:
             return None
         reason = f"the new backends did not become healthy in time: {'; '.join(view.problems)}"
         return StageChange(DeployStage.ABORTED, reason=reason)
@@ -164,6 +167,15 @@ async def limit_old_transfers(
         await asyncio.sleep(TICK_S)
 
 
+@dataclass(slots=True)
+class _StageTimers:
+    """The monotonic times of a deploy's current stage or step."""
+
+    started_at: float
+    check_at: float
+    healthy_at: float  # The last check without problems, or else the start.
+
+
 class DeployRunner:
     """Runs on every member, but acts only on the leader."""
 
@@ -172,8 +184,7 @@ class DeployRunner:
         self._member = member
         self._rows: object = None  # The table in which `_has_running` last looked.
         self._was_running = False
-        # The start of the current stage and the time of the next check, by term and deploy revision.
-        self._timers: dict[tuple[int, str, int], tuple[float, float]] = {}
+        self._timers: dict[tuple[int, str, int], _StageTimers] = {}  # By term, upstream and deploy revision.
         self._missed_at: dict[str, dict[str, float]] = {}  # The last missing report, by upstream and member.
 
     async def run(self) -> None:
@@ -199,23 +210,26 @@ class DeployRunner:
         term, now = replica.term, monotonic()
         running = {name: each for name, each in replica.registry.deploys.items() if each.is_running}
         keys = {name: (term, name, each.changed.revision) for name, each in running.items()}
-        self._timers = {key: self._timers.get(key, (now, now)) for key in keys.values()}
+        self._timers = {key: self._timers.get(key, _StageTimers(now, now, now)) for key in keys.values()}
         self._missed_at = {name: self._missed_at.get(name, {}) for name in running}
-        due = {name: each for name, each in running.items() if self._timers[keys[name]][1] <= now}
+        due = {name: each for name, each in running.items() if self._timers[keys[name]].check_at <= now}
         if not due:
             return
         for name, view in (await view_deploys(self._instance, due)).items():
-            deploy, (since, due_at) = view.deploy, self._timers[keys[name]]
+            deploy, timers = view.deploy, self._timers[keys[name]]
             if deploy.stage is DeployStage.SHIFTING:
                 interval = min(CHECK_INTERVAL_MAX_S, deploy.settings.step_time_s / CHECKS_PER_STEP)
-                self._timers[keys[name]] = since, max(due_at + interval, now)
+                timers.check_at = max(timers.check_at + interval, now)
+            if not view.problems:
+                timers.healthy_at = now
             missed_at = self._missed_at[name]
             missed_at.update(dict.fromkeys((*view.unconfirmed.behind, *view.unconfirmed.unreachable), now))
             # A member that returns needs one step time before it moves its sticky clients, and one after.
             unseen = sorted(
                 each for each, at in missed_at.items() if now - at < 2 * deploy.settings.step_time_s
             )
-            if (change := decide_stage_change(view, now - since, unseen)) is not None:
+            change = decide_stage_change(view, now - timers.started_at, unseen, now - timers.healthy_at)
+            if change is not None:
                 command = AdvanceDeploy(
                     upstream=name,
                     by=Actor(member=self._instance.name, source="deploy"),
