@@ -146,6 +146,18 @@ class StartError(OperatorError):
     exit_status = ExitCode.CANNOT_START
 
 
+class InterpreterGoneError(OperatorError):
+    """The running instance cannot start any process, as after a reinstallation in another place."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(
+            f"the Python interpreter of the running instance, {path}, is gone, so the instance can neither"
+            " upgrade nor reload",
+            "restart the instance with the installed version; if it is a service, first check the path in"
+            " its unit",
+        )
+
+
 class UnconfirmedError(OperatorError):
     """A change is committed, but the command has stopped waiting for it to take effect on every instance."""
 

@@ -6,6 +6,7 @@ import os
 import signal
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 
 import click
 
@@ -23,7 +24,7 @@ from lb.cli.toolkit.options import api_options, get_option
 from lb.cli.toolkit.output import echo_err, print_result
 from lb.cli.toolkit.polling import poll_until
 from lb.config.source.find_file import find_config
-from lb.errors import AccordError, OperatorError
+from lb.errors import AccordError, InterpreterGoneError, OperatorError
 from lb.ipc.supervisor_messages import TRANSFERS_MAX_S
 from lb.storage.data_dir import read_supervisor_pid
 
@@ -48,6 +49,7 @@ def upgrade() -> None:
     before = None
     try:
         before = instance.get(api.Status, "/v1/status")
+        _require_interpreter(before["pid"])
         response = instance.write(
             api.Upgrading, "POST", "/v1/upgrade", {}, timeout_s=UPGRADE_TIMEOUT_S, retry=False
         )
@@ -68,6 +70,23 @@ def upgrade() -> None:
             "the old workers are finishing their requests: steady uploads and downloads get up to "
             f"{TRANSFERS_MAX_S / 3600:g} hours, and other requests get instance.drain_timeout"
         )
+
+
+def _require_interpreter(pid: int) -> None:
+    """
+    Raise InterpreterGoneError if a local supervisor cannot start the installed version.
+
+    This command makes the check, because the supervisor may be of any earlier release.
+    """
+    if not is_local_lb_process(pid):
+        return
+    with suppress(OSError):  # If this user cannot tell, the upgrade reports its own result.
+        interpreter = Path(os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes().partition(b"\0")[0]))
+        if interpreter.is_absolute():
+            try:
+                interpreter.stat()
+            except FileNotFoundError:
+                raise InterpreterGoneError(str(interpreter)) from None
 
 
 def _wait_for_upgrade(instance: AdminClient, pid: int, previous: api.UpgradeStatus | None) -> api.Status:
@@ -114,6 +133,7 @@ def _request_upgrade_by_signal(config: str | None) -> None:
             "if it is stopped, start it, because it then needs no upgrade; otherwise, run this command on its"
             " machine as root or as Accord's user, with -c for its config file",
         )
+    _require_interpreter(pid)
     os.kill(pid, signal.SIGUSR2)
     echo_err(f"the admin API does not respond: sent SIGUSR2 to process {pid}")
 

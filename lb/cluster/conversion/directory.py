@@ -57,12 +57,25 @@ NEW_DIRECTORY: Final = "new"
 UNCHANGED_FILES: Final = (NODE_FILE, "quic-reset-key.json", "stopped-members.json", "pending-restore.json")
 OLD_LAST_APPLIED_FILE: Final = "file-memory.json"
 OLD_DNS_CACHE_FILE: Final = "names.json"
+DNS_CACHE_FILE: Final = "dns-cache.json"
 VERSIONED_FILES: Final = (
     *UNCHANGED_FILES,
     IDENTITY_FILE,
     LAST_GOOD_FILE,
     LAST_APPLIED_FILE,
     OLD_LAST_APPLIED_FILE,
+)
+# Going back removes these files, which may have a later format. The directory may also have the operator's.
+REMOVED_TO_GO_BACK: Final = (
+    *UNCHANGED_FILES,
+    IDENTITY_FILE,
+    LAST_GOOD_FILE,
+    LAST_APPLIED_FILE,
+    DNS_CACHE_FILE,
+    "last-config.json",
+    "listener-certificates.json",
+    "notifications.json",
+    ROLLOUT_FILE,
 )
 
 Files = dict[str, tuple[int, Any]]  # The format and the body, by name.
@@ -136,7 +149,7 @@ def _plan(directory: Path) -> Plan:
                 plan.kept[name] = content
     with suppress(FileNotFoundError):
         cache = read_state_file(directory / OLD_DNS_CACHE_FILE)
-        plan.kept[OLD_DNS_CACHE_FILE] = plan.new["dns-cache.json"] = cache
+        plan.kept[OLD_DNS_CACHE_FILE] = plan.new[DNS_CACHE_FILE] = cache
     with suppress(FileNotFoundError):  # The old version may be unable to start with a later rollout.
         plan.kept[ROLLOUT_FILE] = read_state_file(directory / ROLLOUT_FILE)
     for name in plan.kept.keys() & UNCHANGED_FILES:
@@ -267,6 +280,6 @@ def _command_to_go_back(kept: Path) -> str:
     It deletes nothing unless `kept` exists, and uses it up, so that it cannot undo later changes by accident.
     """
     return (
-        f"cd {shlex.quote(str(kept))} && rm -rf ../{LOG_DIRECTORY} ../*.json ../{ROLLOUT_FILE} "
-        f"&& mv * .. && cd .. && rmdir {kept.name}"
+        f"cd {shlex.quote(str(kept))} && cd .. && rm -rf {LOG_DIRECTORY} {' '.join(REMOVED_TO_GO_BACK)} "
+        f"&& mv {kept.name}/* . && rmdir {kept.name}"
     )

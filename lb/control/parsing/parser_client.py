@@ -36,7 +36,7 @@ from lb.control.parsing.parser_process import (
     loaded_config_from_dict,
     send_parse_request,
 )
-from lb.errors import BusyError, InternalError, OperatorError
+from lb.errors import BusyError, InternalError, InterpreterGoneError, OperatorError
 from lb.ipc.build_id import require_same_build
 from lb.ipc.message import decode_message
 from lb.support.gc_control import gc_paused
@@ -205,6 +205,8 @@ def _spawn_parser() -> ParserProcess:
             stderr=subprocess.PIPE,
             bufsize=0,
         )
+    except FileNotFoundError:
+        raise InterpreterGoneError(sys.executable) from None
     except OSError as error:
         raise OperatorError(
             f"cannot start the config parser process: {error.strerror or error}",

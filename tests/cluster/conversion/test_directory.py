@@ -13,11 +13,12 @@ from pathlib import Path
 import pytest
 
 from harness.daemons.daemon import ROOT
-from lb.cluster.conversion.directory import convert_data_dir, plan_conversion
+from lb.certificates.holds import HOLDS_FILE
+from lb.cluster.conversion.directory import REMOVED_TO_GO_BACK, convert_data_dir, plan_conversion
 from lb.cluster.log.last_known_good import LastGoodFile
 from lb.errors import StartError
 from lb.storage.atomic_file import AtomicFileIo, decode_checksummed, encode_checksummed
-from lb.storage.data_dir import oldest_format, read_stored_name
+from lb.storage.data_dir import CONVERTED_LOG_FILE, oldest_format, read_stored_name
 from lb.storage.data_format import DATA_FORMAT
 from versions.record import EARLY_LAST_GOOD, RELEASES, Release, data_of, releases
 
@@ -92,6 +93,7 @@ def test_other_files_stay_and_the_logged_command_undoes_the_conversion(
 def test_the_documented_command_is_the_logged_one(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     data = data_of(RELEASES[3], tmp_path / "old") / "data"
     (data / "rollout.toml").unlink()
+    (data / "backup.json").write_text("the operator's file")
     before = contents(data)
     convert_data_dir(data)
     (data / "rollout.toml").write_text("the first rollout")
@@ -100,8 +102,17 @@ def test_the_documented_command_is_the_logged_one(tmp_path: Path, caplog: pytest
     command = logged.replace(f"{data}/", "")
     subprocess.run(["sh", "-c", command], cwd=data, check=True)
 
-    assert command in (ROOT / "docs/guides/running.md").read_text()
+    assert command in (ROOT / "docs/guides/running.md").read_text().replace("\\\n  ", "")
     assert contents(data) == before
+
+
+def test_going_back_removes_every_json_file_that_this_version_writes() -> None:
+    sources = (each.read_text() for each in (ROOT / "lb").rglob("*.py"))
+    names = {
+        name for text in sources for name in re.findall(r'(?m)^(?!OLD_)\w+_FILE\b.*= "(.+\.json)"', text)
+    }
+
+    assert names - set(REMOVED_TO_GO_BACK) == {CONVERTED_LOG_FILE, HOLDS_FILE}  # Both are in subdirectories.
 
 
 def test_the_files_of_an_earlier_conversion_stay(tmp_path: Path) -> None:
