@@ -4,8 +4,8 @@ Writes whole lines to a file, pipe, terminal, socket or log receiver without wai
 A regular file gets each batch in one O_APPEND write. A pipe, terminal or socket can block
 indefinitely, so a thread writes to it from a bounded queue, in pieces of at most PIPE_BUF bytes
 that the kernel does not interleave with other processes' output. Lines that cannot be written are
-counted and dropped. The next batch tries again, so logging resumes once there is space. The same
-thread and queue serve syslog and journald (`log_receiver`).
+counted and dropped. The next batch tries again, so logging resumes once there is space, on a new line.
+The same thread and queue serve syslog and journald (`log_receiver`).
 
 Inherited descriptors are never made non-blocking, because that would affect every process that
 shares them.
@@ -19,6 +19,7 @@ import os
 import select
 import stat
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from queue import Empty, Full, Queue
 from select import PIPE_BUF
 from threading import Thread
@@ -148,14 +149,17 @@ class LineWriter:
         self._fd, self._writer = fd, None
         if stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or os.isatty(fd):
             self._writer = _WriterThread(_Descriptor(fd, owned=inherited is None))
-        elif inherited is not None and stat.S_ISREG(mode):
+        elif stat.S_ISREG(mode):
             # With `lb run > log`, a write at the old offset after copytruncate would leave a hole
             # as large as the old content.
             flags = fcntl.fcntl(fd, fcntl.F_GETFL)
             fcntl.fcntl(fd, fcntl.F_SETFL, flags | os.O_APPEND)
+            _make_readable(fd)
         return True
 
     def _append_to_file(self, fd: int, lines: Sequence[bytes]) -> None:
+        with suppress(OSError):  # If the file is not readable, only this writer's short writes are known.
+            self._torn = _ends_in_torn_line(fd)
         data = b"".join((b"\n", *lines) if self._torn else lines)
         try:
             written = os.write(fd, data)
@@ -264,6 +268,23 @@ def _open_path(path: str) -> int:
     fd = os.open(path, OPEN_FLAGS, FILE_MODE)
     os.set_blocking(fd, True)  # This is safe, as no other process shares it.
     return fd
+
+
+def _make_readable(fd: int) -> None:
+    """Let a regular file's descriptor also read, if the file's permissions allow that."""
+    with suppress(OSError):
+        readable = os.open(f"/proc/self/fd/{fd}", os.O_RDWR | os.O_APPEND | os.O_CLOEXEC)
+        os.dup2(readable, fd, inheritable=os.get_inheritable(fd))
+        os.close(readable)
+
+
+def _ends_in_torn_line(fd: int) -> bool:
+    """Return whether a file ends in a partial line, which any process may have left at any time."""
+    size = os.lseek(fd, 0, os.SEEK_END)
+    if not size or os.pread(fd, 1, size - 1) in (b"\n", b""):
+        return False
+    # A file grows page by page while another worker writes. Unlike SEEK_END, this seek waits for that write.
+    return os.lseek(fd, size - 1, os.SEEK_HOLE) == size
 
 
 def diagnose_log_path(path: str) -> str:

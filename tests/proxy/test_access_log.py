@@ -213,6 +213,25 @@ def test_a_disk_that_fills_up_tears_one_line_and_logging_resumes(
     assert dropped(meters) == 3
 
 
+@pytest.mark.parametrize("opens_first", [True, False])
+@pytest.mark.parametrize("is_stdout", [True, False])
+def test_a_line_that_another_writer_has_torn_is_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, opens_first: bool, is_stdout: bool
+) -> None:
+    path = tmp_path / "access.log"
+    with path.open("ab", buffering=0) as other, path.open("ab") as stdout:
+        inherit(monkeypatch, stdout.fileno())
+        target = "stdout" if is_stdout else str(path)
+        early = LineWriter(target) if opens_first else None
+        other.write(b"whole\nto")
+        writer = early or LineWriter(target)
+        writer.write([b"next\n"])
+        writer.write([b"last\n"])
+        writer.close()
+
+    assert path.read_bytes() == b"whole\nto\nnext\nlast\n"
+
+
 def test_many_writers_to_one_file_never_mix_lines(tmp_path: Path) -> None:
     path = tmp_path / "access.log"
 
