@@ -1,7 +1,7 @@
 """
 Gives the redacted conditions of routes an identity again, so that `lb config diff` can tell them apart.
 
-The admin API shows a long value of a header, a cookie or a query parameter as `***`. The file under review
+The admin API shows a secret value of a header, a cookie or a query parameter as `***`. The file under review
 has its real values, and a running route is assumed to have those of its successor in that file.
 """
 
@@ -63,5 +63,5 @@ def _with_values(config: Config, written: Config, successors: Mapping[str, str])
 
 def _fill(patterns: Mapping[str, str], known: Mapping[str, str], route: str) -> dict[str, str]:
     unknown = f"the unknown value of route {route}"  # It is long enough to be hidden again.
-    hidden = {key: each for key, each in known.items() if redact_pattern_if_secret(each) == REDACTED}
+    hidden = {key: each for key, each in known.items() if redact_pattern_if_secret(key, each) == REDACTED}
     return {key: hidden.get(key, unknown) if each == REDACTED else each for key, each in patterns.items()}

@@ -140,7 +140,7 @@ def describe_conditions(route: Route) -> tuple[str, tuple[str, ...]]:
     headers = {name.lower(): value for name, value in route.header.items()}
     for kind, patterns in (("header", headers), ("cookie", route.cookie), ("query", route.query)):
         for name, value in sorted(patterns.items()):
-            shown = redact_pattern_if_secret(value)
+            shown = redact_pattern_if_secret(name, value)
             parts.append(f"{kind} {name} = {shown}")
             if shown != value:
                 hidden.append(value)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from config.harness import SMALLEST, ConfigDir
+from lb.config.display.diff import diff
 
 IP = 'plugins = [{ use = "ip_filter", allow = "10.0.0.0/8" }]'
 
@@ -118,3 +119,14 @@ def test_condition_that_clients_can_forge_causes_a_warning(workdir: ConfigDir, n
     [warning] = workdir.load(SMALLEST + routes).warnings
 
     assert f"route.a matches the header {name.lower()} as it was received" in warning
+
+
+def test_a_dump_hides_short_values_by_their_name(workdir: ConfigDir) -> None:
+    conditions = 'header.X-Api-Key = "k3y", query.token = "k3y", cookie = { session = "k3y", group = "beta" }'
+    text = f'route.a = {{ {conditions}, respond.status = 204 }}\nlistener.web.address = ":80"\n'
+    config = workdir.load(text).config
+    dump = config.model_dump(mode="json")["route"]["a"]
+
+    assert [dump["header"], dump["query"]] == [{"x-api-key": "***"}, {"token": "***"}]
+    assert dump["cookie"] == {"session": "***", "group": "beta"}
+    assert diff(config, workdir.load(text.replace("k3y", "new")).config).changed

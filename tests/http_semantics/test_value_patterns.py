@@ -130,9 +130,16 @@ def test_routes_conflict_only_if_their_conditions_mean_the_same() -> None:
 
 def test_patterns_that_may_contain_a_secret_are_masked() -> None:
     for shown in ("1", "application/grpc*", "~(?i)examplebot|otherbot|thirdbot"):
-        assert redact_pattern_if_secret(shown) == shown
+        assert redact_pattern_if_secret("x-group", shown) == shown
     for secret in ("two words 0123456", "Bearer 0123456789abcdef*", "~^(a|0123456789/abcdef)$"):
-        assert redact_pattern_if_secret(secret) == "***"
+        assert redact_pattern_if_secret("x-group", secret) == "***"
+
+
+@pytest.mark.parametrize("name", ["X-Api-Key", "authorization", "token", "sig", "session", "PHPSESSID"])
+def test_short_patterns_are_masked_by_their_name(name: str) -> None:
+    shown = [redact_pattern_if_secret(name, each) for each in ("k3y", "=k3y", "k3y*", "~^(a|b)$", "*", "")]
+
+    assert shown == ["***", "***", "***", "***", "*", ""]
 
 
 @pytest.mark.parametrize(

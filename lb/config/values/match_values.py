@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
+
+from pydantic import SerializationInfo
 
 from lb.config.values.http_types import TOKEN, HeaderName
 from lb.config.values.redaction import REDACTED
-from lb.config.values.secrets import Secret
+from lb.config.values.secrets import Secret, dump_secret, reveal
 from lb.config.values.value_errors import quote_value, value_error
 from lb.config.values.value_types import Text, ValueType
 from lb.http.headers import CLIENT_CERT_HEADERS
@@ -140,9 +143,13 @@ class ValueMatchPattern(Secret):
                 "write only the value of one cookie",
             )
 
-    def redact(self, value: str) -> str:
-        """Show the pattern only if it cannot contain a credential."""
-        return redact_pattern_if_secret(value)
+
+def dump_patterns(patterns: Mapping[str, str], info: SerializationInfo) -> dict[str, str]:
+    """Serialise a table of `ValueMatchPattern`, in which the names help to tell which values are secrets."""
+    return {
+        name: dump_secret(reveal(pattern), redact_pattern_if_secret(name, pattern), info)
+        for name, pattern in patterns.items()
+    }
 
 
 def _check_regex(pattern: ValuePattern) -> None:

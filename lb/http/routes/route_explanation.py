@@ -76,7 +76,7 @@ def _describe_value_mismatch(route: Route, values: ValueLookup) -> str:
 
 
 def _redact(key: str, pattern: str) -> str:
-    return pattern if key == CLIENT_KEY else redact_pattern_if_secret(pattern)
+    return pattern if key == CLIENT_KEY else redact_pattern_if_secret(key.rpartition(":")[2], pattern)
 
 
 def _describe_lookup_key(key: str) -> str:
