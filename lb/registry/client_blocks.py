@@ -101,4 +101,6 @@ class BlockClient(TableCommand):
 
     def describe(self, reply: Reply, registry: RegistryView) -> str:
         block = BLOCKS.rows(registry).get(self.client)
-        return BLOCKS.describe_row(self.client, block) if block else f"client {self.client} is unblocked"
+        if block is None:  # The block of a network may still apply to the client.
+            return f"the block of client {self.client} was removed"
+        return BLOCKS.describe_row(self.client, block)

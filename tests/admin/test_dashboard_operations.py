@@ -217,7 +217,7 @@ def test_timed_drain_becomes_permanent_together_with_a_new_weight(view: View, st
 
 
 @pytest.mark.parametrize(
-    ("typed", "network"), [("2001:DB8::5", "2001:db8::/64"), ("203.0.113.77/24", "203.0.113.0/24")]
+    ("typed", "network"), [("2001:DB8::5", "2001:db8::/64"), ("::ffff:203.0.113.0/120", "203.0.113.0/24")]
 )
 def test_widened_block_is_named_and_can_be_undone(view: View, stage: Stage, typed: str, network: str) -> None:
     view.open("clients")

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Iterable
 from heapq import nlargest
-from ipaddress import IPv4Network, IPv6Network, ip_network
+from ipaddress import ip_network
 from operator import attrgetter, itemgetter
 from typing import Annotated, Final
 
@@ -19,6 +18,12 @@ from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.middleware import JsonResponse, parse_network, parse_seconds, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
+from lb.admin.stats.overlapping_blocks import (
+    describe_remaining_blocks,
+    enclosing_blocks,
+    enclosing_networks,
+    format_network,
+)
 from lb.admin.writes import RegistryWriter, WriteHandlers
 from lb.cluster.transport.rpc import Call
 from lb.ipc.worker_messages import ClientsQuery, ForgiveQuery, LockoutsQuery
@@ -119,7 +124,7 @@ class ClientHandlers(WriteHandlers):
         }
         sizes = sorted({ip_network(each).prefixlen for each in blocks}, reverse=True)
         for client, row in shown.items():
-            networks = _enclosing_networks(client, sizes)
+            networks = enclosing_networks(client, sizes)
             row["blocked"] = next((blocks[each] for each in networks if each in blocks), None)
         for client, block in blocks.items():
             shown.setdefault(client, rows.get(client) or _empty_row(client))["blocked"] = block
@@ -167,11 +172,7 @@ class ClientHandlers(WriteHandlers):
         call = ForgiveClient(client)
         replies = await instance.cluster.member.ask_all(call, self.local_forgive(call))
         registry, now = instance.store.registry, wall_time()
-        blocks = [
-            each
-            for each in _enclosing_networks(client, range(128, 0, -1))
-            if each in registry.blocks and registry.blocks[each].until > now
-        ]
+        blocks = enclosing_blocks(registry.blocks, client, now)
         if not any(each.had_charges for each in replies.received.values()):
             try:
                 return await self._propose_block(request, 0.0)
@@ -189,10 +190,7 @@ class ClientHandlers(WriteHandlers):
         if client in blocks:
             return await self._propose_block(request, 0.0, warning)
         warnings = [warning] if warning else []
-        warnings += [
-            f"{client} is still blocked as part of {each}; to end that, run `lb client unblock {each}`"
-            for each in blocks
-        ]
+        warnings += describe_remaining_blocks(registry.blocks, client, now)
         data: api.WriteResult = {"revision": registry.revision, "routed": True}
         if warnings:
             data["warnings"] = warnings
@@ -233,7 +231,7 @@ def parse_client_network(text: str) -> str:
             f"{text} would block every client",
             "to reject all requests to a site, run `lb maintenance on SITE`",
         )
-    return _format_network(network) if "/" in text else client_cidr(str(network.network_address))
+    return format_network(network) if "/" in text else client_cidr(str(network.network_address))
 
 
 def _longest(lockouts: Iterable[Lockout]) -> tuple[Lockout, ...]:
@@ -242,20 +240,6 @@ def _longest(lockouts: Iterable[Lockout]) -> tuple[Lockout, ...]:
     for each in sorted(lockouts, key=attrgetter("remaining_s"), reverse=True):
         longest.setdefault(each.client, each)
     return tuple(longest.values())[:LOCKOUTS_MAX]
-
-
-def _enclosing_networks(client: str, sizes: Sequence[int]) -> Iterator[str]:
-    """Yield the canonical networks with these prefix lengths that contain `client`."""
-    with suppress(ValueError):  # A Unix socket client has no IP address.
-        network = ip_network(client)
-        for bits in sizes:  # Trying every prefix length took 0.5 s for a page of clients.
-            if bits <= network.prefixlen:
-                yield _format_network(network.supernet(new_prefix=bits))
-
-
-def _format_network(network: IPv4Network | IPv6Network) -> str:
-    """Format a network as a block key. A single IPv4 address has no `/32` suffix."""
-    return str(network).removesuffix("/32") if network.version == 4 else str(network)
 
 
 def _empty_row(client: str) -> api.Client:

@@ -81,11 +81,13 @@ function pathOf(client) {
 
 function unblock({ client, blocked, locked_out: lockedOut }) {
   const network = blocked?.network ?? client;
-  const action = { method: "DELETE", path: pathOf(network), done: `${network} is unblocked.` };
+  // The warnings name the other blocks that still apply.
+  const done = ({ warnings }) => `${network} ${warnings ? "now has no block of its own" : "is unblocked"}.`;
+  const action = { method: "DELETE", path: pathOf(network), done };
   if (network === client) return act(action);
   return openDialog({
     title: `Unblock ${network}?`,
-    intro: `${client} is blocked as part of this network. All of its addresses get access again.`
+    intro: `${client} is blocked as part of this network. Its block is removed for all of its addresses.`
       + (lockedOut ? " The client's lockout stays until you unblock the client itself." : ""),
     verb: "Unblock the network",
     submit: () => action,

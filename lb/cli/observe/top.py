@@ -103,8 +103,8 @@ def _refresh_data(instance: AdminClient, screen: TopViewState) -> None:
 def _send_admin_action(instance: AdminClient, screen: TopViewState, action: ApiAction) -> None:
     method, path, body, message = action
     try:
-        instance.write(api.WriteResult, method, path, body, notify=lambda _: None)
-        screen.message = message
+        response = instance.write(api.WriteResult, method, path, body, notify=lambda _: None)
+        screen.message = "; ".join(response.data.get("warnings", ())) or message
     except UnknownOutcomeError as error:
         screen.message = error.message
     except AccordError as error:

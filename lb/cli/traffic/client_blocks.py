@@ -70,8 +70,8 @@ def _print_clients(data: api.Clients) -> None:
 def block(client_: str) -> None:
     """Block a client temporarily on all instances.
 
-    CLIENT is an IP address or a network in CIDR notation. An IPv6 address blocks its whole /64
-    network. The client's in-flight requests are aborted, and new requests get a 403 response.
+    CLIENT is an IP address or a network in CIDR notation, without host bits. An IPv6 address blocks its
+    whole /64 network. The client's in-flight requests are aborted, and new requests get a 403 response.
     If the client is already blocked, the later expiry applies. To shorten a block, unblock the client first.
 
     \b
@@ -98,7 +98,8 @@ def unblock(client_: str) -> None:
       lb client unblock 203.0.113.7
     """
     response = send_write_request(api.WriteResult, "DELETE", _client_block_api_path(client_))
-    print_write_result(response, f"{client_} is unblocked")
+    outcome = "now has no block of its own" if response.data.get("warnings") else "is unblocked"
+    print_write_result(response, f"{client_} {outcome}")
 
 
 def _client_block_api_path(client: str) -> str:
