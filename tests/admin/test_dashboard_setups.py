@@ -69,7 +69,7 @@ def test_session_over_tls_is_shared_by_tabs_and_expires(
 
     view.click(f"Edit {backends[1].address}")
     os.kill(daemon.controller(), signal.SIGKILL)  # The next controller knows no session.
-    view.expect_text("#session-trouble", "The session has ended")
+    view.expect_text("#session-trouble", "the instance has restarted")
     expect(view.tab.locator("dialog")).to_have_count(0)
     expect(view.tab.locator("#panels")).to_be_hidden()
     sign_in(view)

@@ -210,7 +210,26 @@ def test_a_session_ends_when_it_is_closed(admin_api: AdminHarness) -> None:
     assert closed.status == 200
     assert "Max-Age=0" in closed.headers["Set-Cookie"]
     gone = admin_api.get("/v1/status", **session)
-    assert (gone.status, gone.plain["detail"]) == (401, "the session has expired")
+    assert gone.status == 401
+    assert "the session was closed" in gone.plain["detail"]
+
+
+def test_browser_that_has_dropped_its_cookie_is_told_of_the_expiry(admin_api: AdminHarness) -> None:
+    key = sign_in(admin_api, "read")[KEY_HEADER]
+
+    assert "has expired" in admin_api.get("/v1/status", **{KEY_HEADER: key}).plain["detail"]
+
+
+def test_reason_for_the_end_of_a_session() -> None:
+    clock, token = Clock(), tokens()[0]
+    sessions = SessionStore(clock)
+    cookie = sessions.open(token)
+
+    assert "has restarted" in SessionStore(clock).reason_for_refusal(cookie, [token])
+    assert "token was changed or removed" in sessions.reason_for_refusal(cookie, [])
+    assert "lacks the key" in sessions.reason_for_refusal(cookie, [token])
+    clock.now += SESSION_TTL_S
+    assert "has expired" in sessions.reason_for_refusal(cookie, [token])
 
 
 @pytest.mark.parametrize("key", ["", "0" * 64, "\xff", "another session's"])

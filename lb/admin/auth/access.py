@@ -30,6 +30,7 @@ from lb.admin.auth.register_token import (
 )
 from lb.admin.auth.request_slots import RequestSlots
 from lb.admin.auth.sessions import (
+    EXPIRED,
     LINK_TTL_S,
     SESSION_TTL_S,
     Grants,
@@ -222,8 +223,10 @@ class AccessControl:
             raise ApiProblem("unauthorized", "the request contains an empty token", NO_TOKEN_HINT)
         if principal := self._session_principal(request):
             return _caller_for(principal, request)
-        if get_cookie(request):
-            detail = "the session has expired"
+        if cookie := get_cookie(request):
+            detail = self._sessions.reason_for_refusal(cookie, self._settings().tokens)
+        elif get_session_key(request):  # A browser deletes the cookie when it expires, but keeps the key.
+            detail = EXPIRED
         elif is_proxied(request) and not self._settings().tokens:
             detail = "this request came through a proxy, so it requires a token"
         else:

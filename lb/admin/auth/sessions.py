@@ -31,6 +31,8 @@ PER_TOKEN_MAX: Final = 32  # Per token or local user, so that one cannot evict a
 SESSION_TTL_S: Final = 8 * 3600.0  # One working day.
 LINK_TTL_S: Final = 300.0  # Long enough to open an SSH tunnel.
 ID_BYTES: Final = 32
+PREFIX_BYTES: Final = 6
+EXPIRED: Final = f"the session has expired, as all sessions do after {SESSION_TTL_S / 3600:.0f} hours"
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +57,9 @@ class Grants:
     """Random secrets, each of which stands for a principal for `ttl_s` seconds. `now` is monotonic."""
 
     def __init__(self, now: Callable[[], float], ttl_s: float) -> None:
+        self._prefix = secrets.token_urlsafe(
+            PREFIX_BYTES
+        )  # It tells this process's secrets from earlier ones.
         self._now = now
         self._ttl_s = ttl_s
         self._grants: OrderedDict[str, _Grant] = OrderedDict()  # By the digest of their secret.
@@ -75,7 +80,7 @@ class Grants:
             del self._grants[key]
         while len(self._grants) >= SESSIONS_MAX:
             self._grants.popitem(last=False)
-        value = secrets.token_urlsafe(ID_BYTES)
+        value = self._prefix + secrets.token_urlsafe(ID_BYTES)
         self._grants[token_digest(value)] = _Grant(holder, digest, now + self._ttl_s)
         return value
 
@@ -102,6 +107,19 @@ class SessionStore(Grants):
     def __init__(self, now: Callable[[], float]) -> None:
         super().__init__(now, SESSION_TTL_S)
         self._secret = secrets.token_bytes(ID_BYTES)
+
+    def reason_for_refusal(self, value: str, tokens: Sequence[Token]) -> str:
+        """Return why a request with this cookie value was not authenticated."""
+        if not value.startswith(self._prefix):
+            return "the instance has restarted or was upgraded, which ends all sessions"
+        grant = self._grants.get(token_digest(value))
+        if grant is None:
+            return "the session was closed, or newer sessions have replaced it"
+        if grant.expires <= self._now():
+            return EXPIRED
+        if self.lookup(value, tokens) is None:
+            return "the session's token was changed or removed"
+        return "the request lacks the key of its session"
 
     def derive_key(self, value: str) -> str:
         """Derive the session key from a cookie value."""

@@ -41,6 +41,8 @@ export async function learnRole() {
   const { name, role } = await ask("/v1/session");
   document.body.dataset.role = role;
   setText(byId("who"), name ? `${name} (${role})` : "");
+  byId("read-only").hidden = role === "write" || role === "admin";
+  setText(byId("read-only-role"), role);
   byId("sign-out").hidden = !sessionKey();
   return role;
 }
@@ -54,7 +56,9 @@ export function askForToken(why) {
   if (!byId("session").hidden) return;
   showForm(true);
   for (const dialog of document.querySelectorAll("dialog")) dialog.close(); // It would cover the form.
-  if (document.body.dataset.role) setText(byId("session-trouble"), `The session has ended: ${why}`);
+  const wasSignedIn = document.body.dataset.role || sessionKey();
+  const trouble = byId("session-trouble"); // It may already say why a login link has failed.
+  if (wasSignedIn && !trouble.textContent) setText(trouble, `You are signed out: ${why}.`);
   delete document.body.dataset.role;
   setText(byId("who"), "");
   byId("token").focus();
