@@ -296,6 +296,7 @@ def backend_dict(
         "health": status.health,
         "ejected": status.ejected,
         "replaced": status.replaced,
+        "version": status.version,
         "drained": status.state == DRAINED,
         "forced": instance.forced().get(upstream, {}).get(backend.key),
         "last_check": status.last_check,

@@ -218,6 +218,9 @@ def test_a_deploy_shows_both_versions_and_can_be_aborted_or_promoted(
         assert sent.value.post_data_json == {"id": daemon.admin("/v1/deploys/app").json()["id"]}
         view.expect_text("#deploys", "was aborted: an operator requested it")
         assert {daemon.ask().text for _ in range(20)} == {"a"}
+        for _ in range(3):  # The page has drawn the final state, in which the step has no result.
+            view.tab.wait_for_event("request", lambda each: "/v1/overview?" in each.url)
+        view.expect_text('#deploys [data-title="New version"]', "failed, p90")
 
         daemon.admin("/v1/deploys/app", "POST", body=body | {"step_time": "4s"})
         view.click("Promote")

@@ -531,6 +531,32 @@ def test_only_actions_allowed_for_the_role_are_offered(
     assert found - {"Enable"} == offered
 
 
+def test_edit_of_a_backend_at_revision_0_is_conditional(view: View, fake: SampleAdmin) -> None:
+    overview = dashboard_fixture.overview()
+    overview["upstreams"][0]["backends"][0]["revision"] = 0
+    fake.respond("GET /v1/overview", overview)
+    fake.refuses("PATCH /v1/upstreams/shop/backends/shop-1", 412, "precondition-failed", "it is at 32")
+    view.open("upstreams/shop")
+    view.click("Edit shop-1")
+    view.tab.get_by_role("dialog").get_by_label("Weight").fill("7")
+
+    view.click("Save")
+
+    view.expect_text("dialog .trouble", "Another change was made first")
+    assert fake.last("PATCH").headers["If-Match"] == '"0"'
+
+
+@pytest.mark.parametrize("name", ["overview", "requests"])
+def test_error_from_opening_a_failed_request_is_visible(view: View, fake: SampleAdmin, name: str) -> None:
+    request = dashboard_fixture.exchanges()["requests"][0]
+    fake.refuses(f"GET /v1/requests/{request['id']}", 404, "not-found", "the request is too old")
+    view.open(name)
+
+    view.click("POST api.shop.example/v1/carts/8812")
+
+    expect(view.tab.get_by_text("The request is too old")).to_be_in_viewport(timeout=WAIT_TIMEOUT_MS)
+
+
 def test_route_can_be_split_and_lock_released(view: View, fake: SampleAdmin) -> None:
     shares = {"route": "shop", "shares": {"shop": "100%"}, "source": "file", "changed": None}
     fake.respond("GET /v1/splits", {"revision": 31, "splits": [shares]})

@@ -70,6 +70,16 @@ def test_header_names_a_missing_member_and_a_slowdown(screen: TopViewState) -> N
     ]
 
 
+def test_instance_that_does_not_respond_has_no_figures(screen: TopViewState) -> None:
+    assert screen.overview
+    screen.overview["coverage"] |= {"instances": [], "unresponsive": {"lb-3": "not responding"}}
+
+    [row] = [each.text for each in screen.body_lines(120) if each.row == ("shop", "shop-1")]
+
+    assert list(screen.header_lines(200))[1].text == "no traffic figures"
+    assert row.split()[4:7] == ["-", "-", "-"]
+
+
 def test_a_long_name_is_read_whole_where_it_fits(screen: TopViewState) -> None:
     """Other columns shrink first. If that is not enough, both ends of the name are kept."""
     key = "ip-10-77-0-1.eu-central-1.compute.internal:8080"

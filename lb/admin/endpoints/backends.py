@@ -31,7 +31,7 @@ from lb.admin.peers.peer_calls import abort_backend_requests_cluster_wide, membe
 from lb.admin.views import canonical_backend_key, require_upstream
 from lb.admin.writes import WriteHandlers, parse_address, request_actor
 from lb.cluster.membership.calls import RenewBackendLease
-from lb.config.values.value_types import NAME
+from lb.config.values.value_types import NAME, NAME_HINT
 from lb.model import State
 from lb.registry.commands import (
     LEASE_ACTOR,
@@ -43,6 +43,7 @@ from lb.registry.commands import (
     RemoveUpstream,
 )
 from lb.registry.values import Actor
+from lb.support.error_text import truncate_for_error
 from lb.support.wall_clock import wall_time
 
 log = logging.getLogger("lb.admin")
@@ -62,8 +63,9 @@ class BackendHandlers(WriteHandlers):
     )
     async def put_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Add or replace a backend; its `state` is unchanged unless the body sets it."""
-        key = parse_backend_key(request)
-        fields = parse_backend_fields(await read_body(request, request_bodies.BackendSpec), key)
+        body = await read_body(request, request_bodies.BackendSpec)
+        key = self._key_to_put(request, body.get("address"))
+        fields = parse_backend_fields(body, key)
         caller = request[CALLER]
         networks = None
         if caller.role == "register":
@@ -142,6 +144,18 @@ class BackendHandlers(WriteHandlers):
         )
         return respond({"ttl": lease.ttl, "suspect": False, "expires": wall_time() + lease.ttl})
 
+    def _key_to_put(self, request: web.Request, address: str | None) -> str:
+        """Return a name or a canonical address. If the body has another `address`, the path has a name."""
+        text = request.match_info["backend"]
+        if NAME.fullmatch(text):
+            return text
+        key = canonical_backend_key(text)
+        entry = self._instance.store.registry.upstreams.get(request.match_info["upstream"])
+        is_known = entry is not None and key in entry.backends
+        if address is None or is_known or key == canonical_backend_key(address):
+            return parse_address(text)
+        raise BadRequest(f'"{truncate_for_error(text)}" is not a valid name for a backend', NAME_HINT)
+
     def _backend_key_from_path(self, request: web.Request) -> str:
         """Return the backend key from the path. The registry checks whether the backend exists."""
         require_upstream(self._instance, request.match_info["upstream"])
@@ -160,14 +174,6 @@ def _renewal_actor(by: Actor, key: str) -> Actor:
     scope. See `lb.discovery.guards.endpoint_claims.TokenScopes`.
     """
     return replace(by, source=LEASE_ACTOR.source) if NAME.fullmatch(key) else by
-
-
-def parse_backend_key(request: web.Request) -> str:
-    """Return the backend key from a PUT's path: a name or a canonical address."""
-    text = request.match_info["backend"]
-    if ":" not in text and NAME.fullmatch(text):
-        return text
-    return parse_address(text)
 
 
 def parse_backend_fields(body: api.BackendSpec, key: str) -> BackendFields:

@@ -1,8 +1,8 @@
 // Every action goes through `perform`. It sends only the fields that the operator changed, with the revision
 // that the operator saw, so the instance refuses it if someone else has made a change since then.
 //
-// An action is { method, path, body, query, revision, timeoutMs, done }. A `revision` of 0 means that its target
-// did not exist. `done` is the message for a success, or a function that builds it from the response.
+// An action is { method, path, body, query, revision, isNew, timeoutMs, done }. With `isNew`, its target must
+// not exist. `done` is the message for a success, or a function that builds it from the response.
 // If the instance may spell the target differently, `changedPath` builds its path from the response.
 
 import { button, byId, make, setMessage } from "./page.js";
@@ -35,7 +35,7 @@ export function say(text) {
 }
 
 export function inWords(error) {
-  if (error instanceof NoTokenError) return "The session has expired.";
+  if (error instanceof NoTokenError) return `You are signed out: ${error.message}.`;
   if (error.code === CONFLICT) return "Another change was made first. Review the current values and try again.";
   if (error.name === "TimeoutError") return "The request timed out. The change may or may not have been applied.";
   if (error instanceof TypeError) return "Cannot reach the instance. Check whether the change was applied.";
@@ -43,19 +43,19 @@ export function inWords(error) {
   return [error.message, hint].filter(Boolean).map((each) => `${each[0].toUpperCase()}${each.slice(1)}.`).join(" ");
 }
 
-function conditionOf(revision) {
-  if (revision === undefined) return {};
-  return revision ? { "If-Match": `"${revision}"` } : { "If-None-Match": "*" };
+function conditionOf({ revision, isNew }) {
+  if (isNew) return { "If-None-Match": "*" };
+  return revision === undefined ? {} : { "If-Match": `"${revision}"` };
 }
 
 async function perform(action, force = false) {
-  const { method, path, body, query = {}, revision, timeoutMs, done } = action;
+  const { method, path, body, query = {}, timeoutMs, done } = action;
   const url = new URL(path, location.origin);
   for (const [name, value] of Object.entries({ force, ...query })) {
     if (value) url.searchParams.set(name, value);
   }
   const before = shownRevision() ?? Infinity;
-  const response = await ask(url.pathname + url.search, method, body, conditionOf(revision), timeoutMs);
+  const response = await ask(url.pathname + url.search, method, body, conditionOf(action), timeoutMs);
   const note = say([typeof done === "string" ? done : done(response), ...response.warnings ?? []].join(" "));
   if (response.revision > before && !action.isUndo) offerUndo(note, action.changedPath?.(response) ?? path, response.revision);
 }
@@ -84,7 +84,8 @@ export async function act(action) {
 export function undo(change) {
   const [method, path, body] = change.undo;
   const done = `Undone: “${change.text}” no longer applies.`;
-  return act({ method, path, body: body ?? undefined, revision: change.undo_revision, done, isUndo: true });
+  const revision = change.undo_revision; // It is 0 if the change has removed its target.
+  return act({ method, path, body: body ?? undefined, revision, isNew: revision === 0, done, isUndo: true });
 }
 
 async function findUndoable(path, revision) {

@@ -9,14 +9,14 @@ const DURATIONS = [["", "until changed"], ["10m", "for 10 minutes"], ["30m", "fo
 const STATES = [["active", "active: receives requests"], ["draining", "draining: no new requests"]];
 const DISABLED = ["disabled", "disabled: no requests"]; // Only the API sets it.
 const KEEP = "keep"; // The duration that leaves the end of a temporary change as it is.
+const UNROUTABLE = /^\.\.?$|[{}]/; // With such a name in its path, a request would not reach the API's own check.
 
 function pathOf(upstream, key) {
   return `/v1/upstreams/${encodeURIComponent(upstream)}/backends/${encodeURIComponent(key)}`;
 }
 
-// A backend at revision 0 is only in the config file so far.
 function targetOf(upstream, { key, revision }) {
-  return { path: pathOf(upstream, key), revision: revision || undefined };
+  return { path: pathOf(upstream, key), revision };
 }
 
 export function toggleDrain(upstream, backend) {
@@ -154,11 +154,12 @@ export function addBackend(upstream) {
       const body = { address: address.value.trim(), weight: Number(weight.value), backup: backup.checked };
       const key = name.value.trim() || body.address;
       if (!body.address) throw new InputError("Enter the backend's address, such as 10.0.0.5:80");
+      if (UNROUTABLE.test(name.value.trim())) throw new InputError(`"${key}" is not a valid name for a backend`);
       if (await findBackend(upstream, "key", key)) throw new InputError(`The upstream already has the backend ${key}`);
       const twin = !force && await findBackend(upstream, "address", body.address);
       if (twin) throw new InputError(`The backend ${twin.key} already has this address, which would get both shares`, true);
       const done = `${key} was added.`;
-      return { method: "PUT", path: pathOf(upstream, key), body, query: { note: note.value }, revision: 0, done };
+      return { method: "PUT", path: pathOf(upstream, key), body, query: { note: note.value }, isNew: true, done };
     },
   });
 }

@@ -7,7 +7,7 @@ import { ask } from "./session.js";
 const DETAILED_MAX = 10; // The figures of a running deploy cost a call to every member.
 const TONES = { waiting: "", shifting: "", draining: "", succeeded: "good", "rolled-back": "bad", aborted: "warn" };
 
-const details = new Map(); // The latest response for each deploy, by its ID.
+const details = new Map(); // The stage and the measured steps of each deploy, by its ID.
 let isFetching = false;
 
 const deploys = new Table("Deploys", [
@@ -33,12 +33,21 @@ const deploys = new Table("Deploys", [
 const isUndecided = (stage) => stage === "waiting" || stage === "shifting";
 const pathOf = (upstream) => `/v1/deploys/${encodeURIComponent(upstream)}`;
 
+// Show the latest step in which the version had requests. In the last step, the old one has none.
 function describe({ id }, version) {
-  const detail = details.get(id);
-  const figures = (detail?.current ?? detail?.results.at(-1))?.[version];
-  if (!figures?.requests) return null;
+  const step = details.get(id)?.measured.findLast((each) => each[version].requests);
+  if (!step) return null;
+  const figures = step[version];
   const rejected = figures.rejected ? `, ${count(figures.rejected)} got 4xx` : "";
-  return `${count(figures.failures)} of ${count(figures.requests)} failed${rejected}, p90 ${millis(figures.p90_ms)}`;
+  const when = step.percentage ? `in the ${step.percentage} % step` : "before the first step";
+  return `${count(figures.failures)} of ${count(figures.requests)} failed${rejected}, p90 ${millis(figures.p90_ms)}, ${when}`;
+}
+
+// A step that an operator ends early has no result, so its last known figures are kept.
+function measuredSteps({ id, results, current }) {
+  const latest = current ?? details.get(id)?.measured.at(-1);
+  const isOpen = latest && !results.some((each) => each.percentage === latest.percentage);
+  return isOpen ? [...results, latest].sort((one, other) => one.percentage - other.percentage) : results;
 }
 
 export function placeDeploys() {
@@ -60,7 +69,7 @@ async function fetchDetails(summaries) {
   isFetching = true;
   await Promise.allSettled(stale.slice(0, DETAILED_MAX).map(async ({ upstream }) => {
     const detail = await ask(pathOf(upstream));
-    details.set(detail.id, detail);
+    details.set(detail.id, { stage: detail.stage, measured: measuredSteps(detail) });
   }));
   isFetching = false;
 }

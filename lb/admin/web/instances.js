@@ -1,6 +1,6 @@
 // The instance selector, and the line that says whose traffic the page shows.
 
-import { byId, make, setText } from "./page.js";
+import { byId, make, setMeasured, setText } from "./page.js";
 
 const ALL = "*";
 const VIEWS_WITH_TRAFFIC = ["overview", "sites", "upstreams", "traffic"];
@@ -22,6 +22,7 @@ export function drawInstances({ cluster, coverage, name }, view) {
   const names = cluster.members.map((each) => each.name).sort();
   const hasTraffic = VIEWS_WITH_TRAFFIC.includes(view);
   drawOptions(names);
+  setMeasured(coverage.instances.length > 0);
   byId("instance").hidden = names.length < 2 || !hasTraffic;
   const missing = Object.keys(coverage.unresponsive);
   const sentences = [`Rates and latency cover the last ${Math.round(coverage.window_s)} s.`];

@@ -240,6 +240,19 @@ export function formatBytes(value) {
   return `${rest >= 100 || at === 0 ? Math.round(rest) : rest.toFixed(1)} ${units[at]}`;
 }
 
+// Traffic figures. If no selected instance has responded, the API's sums are zero, but nothing was measured.
+
+let isMeasured = true;
+
+export function setMeasured(value) {
+  isMeasured = value;
+}
+
+export const ifMeasured = (text) => (isMeasured ? text : "–");
+export const trafficRate = (value) => ifMeasured(number(value));
+export const trafficCount = (value) => ifMeasured(count(value));
+export const trafficBytes = (value) => ifMeasured(formatBytes(value));
+
 export function span(seconds) {
   const units = [["d", 86400], ["h", 3600], ["m", 60], ["s", 1]];
   const parts = [];

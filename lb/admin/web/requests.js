@@ -1,6 +1,6 @@
 // The requests view: failed and slow requests, lookup of a recent request, and routing tests.
 
-import { choice, inWords, showDialog } from "./actions.js";
+import { choice, inWords, say, showDialog } from "./actions.js";
 import { selectedInstance } from "./instances.js";
 import { Table, ago, button, byId, facts, make, millis, setText, time, wordCell } from "./page.js";
 import { ask } from "./session.js";
@@ -130,8 +130,13 @@ export async function followRequests() {
   listed.update(requests);
 }
 
-function showExchange(exchange) {
-  return fetchAndShow(`${exchange.method} ${exchange.path}`, [`/v1/requests/${encodeURIComponent(exchange.id)}`]);
+// Several views list requests, and the row may be far from the form, so an error appears as a note.
+async function showExchange({ id, method, path }) {
+  try {
+    show(`${method} ${path}`, await ask(`/v1/requests/${encodeURIComponent(id)}`));
+  } catch (error) {
+    say(inWords(error));
+  }
 }
 
 async function fetchAndShow(title, request) {

@@ -5,7 +5,8 @@ import { outageOf, toneWith, withAlarm, worstAlarm } from "./alarms.js";
 import { followHosts } from "./hosts.js";
 import { selectedInstance } from "./instances.js";
 import {
-  Table, byId, count, facts, firstOf, listCell, make, millis, nameCell, number, setText, span, sumOf, time, wordCell,
+  Table, byId, count, facts, firstOf, ifMeasured, listCell, make, millis, nameCell, setText, span, sumOf, time,
+  trafficRate, wordCell,
 } from "./page.js";
 import { ask } from "./session.js";
 import { FAILING, shareOf } from "./traffic.js";
@@ -32,7 +33,7 @@ const drawBackends = panelsIn(byId("site-backends"));
 const searched = () => (selected ? "" : byId("site-find").value.trim().toLowerCase());
 
 const TRAFFIC = [
-  { title: "Requests/s", number: true, show: (each) => number(sumOf(each)) },
+  { title: "Requests/s", number: true, show: (each) => trafficRate(sumOf(each)) },
   FAILING,
   { title: "p99", number: true, show: (each) => millis(each.p99_ms) },
 ];
@@ -147,7 +148,7 @@ function destinations({ handler, to, split, in_maintenance: inMaintenance }) {
 
 function cacheHits(route) {
   if (!route.cached) return null;
-  return route.cache_hits_per_s ? shareOf(route.cache_hits_per_s, sumOf(route)) : "0 %";
+  return route.cache_hits_per_s ? shareOf(route.cache_hits_per_s, sumOf(route)) : ifMeasured("0 %");
 }
 
 export function placeSites(look) {
@@ -227,7 +228,7 @@ function drawSites({ matching, total }) {
 
 function drawSite(site, page) {
   setText(byId("site-name"), site.name);
-  const traffic = [`${number(sumOf(site))} requests/s`, `5xx ${number(site["5xx"])}/s`,
+  const traffic = [`${trafficRate(sumOf(site))} requests/s`, `5xx ${trafficRate(site["5xx"])}/s`,
     `p50 ${millis(site.p50_ms)}`, `p99 ${millis(site.p99_ms)}`];
   setText(byId("site-traffic"), traffic.map((each) => each.replaceAll(" ", "\u00a0")).join(" · "));
   facts("site-facts", {

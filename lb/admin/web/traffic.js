@@ -4,8 +4,8 @@ import { outageOf, withAlarm } from "./alarms.js";
 import { Chart, sparkline } from "./charts.js";
 import { selectedInstance } from "./instances.js";
 import {
-  STATUS_CLASSES, Table, button, byId, count, facts, listCell, make, millis, nameCell, number, formatBytes, setText,
-  sumOf, wordCell,
+  STATUS_CLASSES, Table, button, byId, count, facts, formatBytes, ifMeasured, listCell, make, millis, nameCell, number,
+  setText, sumOf, trafficBytes, trafficCount, trafficRate, wordCell,
 } from "./page.js";
 import { ask } from "./session.js";
 import { splitRoute } from "./splits.js";
@@ -32,14 +32,14 @@ export const FAILING = {
   title: "5xx/s",
   number: true,
   fill: (cell) => (each) => {
-    setText(cell, number(each["5xx"]));
+    setText(cell, trafficRate(each["5xx"]));
     cell.className = `number ${each["5xx"] ? "bad" : ""}`;
   },
 };
 const CLASSES = [
-  { title: "2xx/s", number: true, show: (each) => number(each["2xx"]) },
-  { title: "3xx/s", number: true, show: (each) => number(each["3xx"]) },
-  { title: "4xx/s", number: true, show: (each) => number(each["4xx"]) },
+  { title: "2xx/s", number: true, show: (each) => trafficRate(each["2xx"]) },
+  { title: "3xx/s", number: true, show: (each) => trafficRate(each["3xx"]) },
+  { title: "4xx/s", number: true, show: (each) => trafficRate(each["4xx"]) },
   FAILING,
 ];
 
@@ -58,15 +58,15 @@ const listeners = new Table("Listeners", [
     hint: "Plugins that run for every request on this listener, before those of its route",
     fill: listCell((each) => each.plugins),
   },
-  { title: "Connections", number: true, show: (each) => count(each.connections) },
+  { title: "Connections", number: true, show: (each) => trafficCount(each.connections) },
   { title: "Limit", number: true, less: true, show: (each) => count(each.connections_max) },
   ...CLASSES,
   { title: "HTTP/2", number: true, less: true, hint: "Percentage of requests that use HTTP/2", show: (each) => shareOf(each.http2, sumOf(each)) },
   { title: "HTTP/3", number: true, less: true, hint: "Percentage of requests that use HTTP/3", show: (each) => shareOf(each.http3, sumOf(each)) },
-  { title: "In/s", number: true, show: (each) => formatBytes(each.bytes_in) },
-  { title: "Out/s", number: true, show: (each) => formatBytes(each.bytes_out) },
-  { title: "Refused", number: true, show: (each) => count(each.refused), hint: "Connections refused since the instance started" },
-  { title: "Over limit", number: true, show: (each) => count(each.limited) },
+  { title: "In/s", number: true, show: (each) => trafficBytes(each.bytes_in) },
+  { title: "Out/s", number: true, show: (each) => trafficBytes(each.bytes_out) },
+  { title: "Refused", number: true, show: (each) => trafficCount(each.refused), hint: "Connections refused since the instance started" },
+  { title: "Over limit", number: true, show: (each) => trafficCount(each.limited) },
 ], (each) => each.name, "No listener in the config.");
 
 function destinationOf({ name, to, split, in_maintenance: inMaintenance }) {
@@ -127,9 +127,9 @@ const cache = new Table("Cache", [
     hint: "Percentage of requests since the instance started that were hits, stale or collapsed",
     show: ({ hit_ratio: ratio }) => (ratio === null ? "–" : `${Math.round(100 * ratio)} %`),
   },
-  { title: "Hits/s", number: true, show: (each) => number(each.hits_per_s) },
+  { title: "Hits/s", number: true, show: (each) => trafficRate(each.hits_per_s) },
   ...CACHE_RESULTS.map(([result, title, hint]) =>
-    ({ title, hint, number: true, show: (each) => count(each.results[result]) })),
+    ({ title, hint, number: true, show: (each) => trafficCount(each.results[result]) })),
 ], (each) => each.name, "No route uses the cache. To enable it, set cache = true on a route.");
 
 function noteOf({ name, usable, panic }) {
@@ -153,12 +153,12 @@ const summary = new Table("Upstreams", [
     title: "Usable",
     fill: wordCell((each) => [`${each.usable} of ${each.total}`, toneOf(each), noteOf(each)]),
   },
-  { title: "Requests/s", number: true, show: (each) => number(sumOf(each)) },
+  { title: "Requests/s", number: true, show: (each) => trafficRate(sumOf(each)) },
   FAILING,
-  { title: "In flight", number: true, show: (each) => count(each.active) },
-  { title: "Queued", number: true, show: (each) => count(each.queue) },
-  { title: "Retries", number: true, show: (each) => count(each.retries) },
-  { title: "Ejections", number: true, show: (each) => count(each.ejections) },
+  { title: "In flight", number: true, show: (each) => trafficCount(each.active) },
+  { title: "Queued", number: true, show: (each) => trafficCount(each.queue) },
+  { title: "Retries", number: true, show: (each) => trafficCount(each.retries) },
+  { title: "Ejections", number: true, show: (each) => trafficCount(each.ejections) },
 ], (each) => each.name, "No upstreams yet.", isInOrder);
 
 export function placeTraffic() {
@@ -174,14 +174,15 @@ export function drawTraffic(overview) {
   routes.update(overview.routes);
   cache.update(overview.cache.routes);
   facts("cache-facts", {
-    memory: `${formatBytes(overview.cache.bytes)} of ${formatBytes(overview.cache.bytes_max)}`,
-    "evicted responses": count(overview.cache.evicted),
+    memory: `${trafficBytes(overview.cache.bytes)} of ${formatBytes(overview.cache.bytes_max)}`,
+    "evicted responses": trafficCount(overview.cache.evicted),
   });
   const isFailing = (each) => toneOf(each) === "bad";
   summary.update([...overview.upstreams].sort((one, other) => isFailing(other) - isFailing(one)));
   drawTiles(overview);
   // The legends show the same period as the tiles, so that the two cannot contradict each other.
-  for (const chart of charts) chart.showCurrent(overview.traffic, overview.coverage.window_s);
+  const current = overview.coverage.instances.length ? overview.traffic : null;
+  for (const chart of charts) chart.showCurrent(current, overview.coverage.window_s);
 }
 
 // Tiles
@@ -194,13 +195,13 @@ function drawTiles({ traffic, upstreams }) {
   // The summary of failures in the alarm list uses the same counts.
   const share = traffic.recent_requests ? (100 * traffic.recent_errors) / traffic.recent_requests : 0;
   const tone = usable === all ? "good" : usable ? "warn" : "bad";
-  tile("Requests per second", number(total), "", sumOf);
-  tile("Errors", `${share < 10 ? number(share) : share.toFixed(0)} %`, share ? "bad" : "", (each) => each["5xx"]);
+  tile("Requests per second", trafficRate(total), "", sumOf);
+  tile("Errors", ifMeasured(`${share < 10 ? number(share) : share.toFixed(0)} %`), share ? "bad" : "", (each) => each["5xx"]);
   const [half, most] = [millis(traffic.p50_ms), millis(traffic.p99_ms)];
   const [, unit] = most.split(" ");
   tile("Latency p50 / p99", `${half.replace(` ${unit}`, "")} / ${most}`, "", (each) => each.p99_ms);
-  tile("Connections", count(traffic.connections), "", (each) => each.connections);
-  tile("Sent per second", formatBytes(traffic.bytes_out), "", (each) => each.bytes_out);
+  tile("Connections", trafficCount(traffic.connections), "", (each) => each.connections);
+  tile("Sent per second", trafficBytes(traffic.bytes_out), "", (each) => each.bytes_out);
   tile("Usable backends", `${count(usable)} of ${count(all)}`, tone === "good" ? "" : tone, null);
   usableBar ??= bar();
   usableBar.className = `share ${tone}`;

@@ -3,8 +3,8 @@
 import { alarmBadge, outageOf, toneWith, withAlarm, worstAlarm } from "./alarms.js";
 import { addBackend, editBackend, toggleDrain } from "./backend_actions.js";
 import {
-  STATUS_CLASSES, Table, button, byId, count, firstOf, make, millis, nameCell, number, setText, span, sumOf, time,
-  toggleButton, wordCell,
+  STATUS_CLASSES, Table, button, byId, count, firstOf, ifMeasured, make, millis, nameCell, setText, span, sumOf, time,
+  toggleButton, trafficCount, trafficRate, wordCell,
 } from "./page.js";
 
 const ROWS = 400;
@@ -90,7 +90,7 @@ function makePanel(name) {
       setText(facts, [
         next.primary ? describePrimary(next.primary) : next.balance ?? "not in the config",
         { h2: "HTTP/2", tcp: "TCP" }[next.protocol] ?? "",
-        `${number(sumOf(next))} requests/s`,
+        `${trafficRate(sumOf(next))} requests/s`,
         typeof next.zones?.crossing === "number" ? `${percent(next.zones.crossing)} cross zones` : "",
         next.queue ? `${next.queue} queued` : "",
         next.retries ? `${count(next.retries)} retries` : "",
@@ -137,6 +137,7 @@ function columnsOf(upstream) {
       className: "name",
       fill: withAlarm(({ key }) => ({ backend: [`${upstream().name}/${key}`] }), nameCell((backend) => [backend.key, [
         backend.key === backend.address ? "" : backend.address,
+        backend.version ? `${backend.version} version` : "",
         describeZones(backend.zones),
         backend.backup ? "backup" : "",
         backend.ttl ? `lease ${span(backend.ttl)}` : "",
@@ -159,8 +160,8 @@ function columnsOf(upstream) {
       hint: "Share of the requests in about the last 30 seconds and, below it, the share that the weight gives",
       fill: shareCell,
     },
-    measured("Requests/s", "requests_per_s", (backend) => number(backend.requests_per_s)),
-    { title: "In flight", number: true, less: true, show: (backend) => count(backend.in_flight) },
+    measured("Requests/s", "requests_per_s", (backend) => trafficRate(backend.requests_per_s)),
+    { title: "In flight", number: true, less: true, show: (backend) => trafficCount(backend.in_flight) },
     {
       title: "Requests",
       number: true,
@@ -168,7 +169,7 @@ function columnsOf(upstream) {
       hint: "Responses since the instance started, in total and by status class",
       fill: responsesCell,
     },
-    measured("Errors", "failures_per_s", (backend) => count(backend.errors),
+    measured("Errors", "failures_per_s", (backend) => trafficCount(backend.errors),
       (backend) => (backend.failures_per_s ? "bad" : "")),
     measured("p50", "p50_ms", (backend) => millis(backend.p50_ms)),
     { title: "p99", number: true, show: (backend) => millis(backend.p99_ms) },
@@ -223,12 +224,12 @@ function responsesCell(cell) {
     ...STATUS_CLASSES.map((name, i) => make("span", "", `${name} `, counts[i])));
   cell.append(total, classes);
   return (backend) => {
-    setText(total, count(backend.requests));
+    setText(total, trafficCount(backend.requests));
     classes.hidden = !Object.keys(backend.responses).length; // A TCP backend has no status classes.
     if (classes.hidden) return;
     STATUS_CLASSES.forEach((name, i) => {
       const responses = backend.responses[name];
-      setText(counts[i], responses.toLocaleString("en", { notation: "compact" }));
+      setText(counts[i], ifMeasured(responses.toLocaleString("en", { notation: "compact" })));
       counts[i].className = responses ? `of-${name}` : "";
     });
   };

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from lb.admin import api_types as api
 from lb.cli.toolkit.admin_client import api_path
-from lb.cli.toolkit.coverage import format_scope, missing_member_warnings
+from lb.cli.toolkit.coverage import format_scope, is_measured, missing_member_warnings
 from lb.cli.toolkit.formats import (
     format_actor,
     format_backend_health_on_member,
@@ -50,6 +50,7 @@ class Column[Row](NamedTuple):
     format_spec: str
     drop_priority: int
     get_value: Callable[[Row], object]
+    is_traffic: bool = False
 
 
 # The prefixes of the alarms that the table and the traffic lines already describe.
@@ -60,11 +61,14 @@ COLUMNS: Final[Sequence[Column[api.BackendRow]]] = (
         "HEALTH", "<9", 4, lambda each: "ejected" if each["ejected"] else each.get("role", each["health"])
     ),
     Column("WEIGHT", ">6", 5, lambda each: each["weight"]),
-    Column("REQ/S", ">7", 0, lambda each: f"{each['requests_per_s']:.1f}"),
-    Column("IN-FLIGHT", ">9", 6, lambda each: each["in_flight"]),
-    Column("FAIL/S", ">6", 1, lambda each: f"{each['failures_per_s']:.1f}"),
+    Column("REQ/S", ">7", 0, lambda each: f"{each['requests_per_s']:.1f}", is_traffic=True),
+    Column("IN-FLIGHT", ">9", 6, lambda each: each["in_flight"], is_traffic=True),
+    Column("FAIL/S", ">6", 1, lambda each: f"{each['failures_per_s']:.1f}", is_traffic=True),
     Column("P50", ">7", 3, lambda each: format_ms(each["p50_ms"])),
     Column("P99", ">7", 2, lambda each: format_ms(each["p99_ms"])),
+)
+UNMEASURED_COLUMNS: Final = tuple(
+    each._replace(get_value=lambda _: "-") if each.is_traffic else each for each in COLUMNS
 )
 CLIENT_COLUMNS: Final[Sequence[Column[api.Client]]] = (
     Column("REQ/S", ">7", 0, lambda each: f"{each['requests_per_s']:.1f}"),
@@ -132,12 +136,13 @@ class TopViewState:
         versions = f" ({used})" if used else ""
         cached = sum(route["cache_hits_per_s"] for route in overview["routes"])
         hits = f", {min(cached / total, 1):.0%} from the cache" if cached and total else ""
-        yield Line(
+        coverage = overview["coverage"]
+        figures = (
             f"{total:.1f} requests/s{versions}{hits}  {traffic['4xx']:.1f} 4xx  {traffic['5xx']:.1f}"
             f" 5xx  p50 {format_ms(traffic['p50_ms'])}  p99 {format_ms(traffic['p99_ms'])} "
             f" {format_count(traffic['connections'], 'connection')}"
         )
-        coverage = overview["coverage"]
+        yield Line(figures if is_measured(coverage) else "no traffic figures")
         switch = " (i: next instance)" if len(cluster["members"]) > 1 else ""
         yield Line(f"traffic of the {format_scope(coverage)}{switch}", "faint")
         for text in (*missing_member_warnings(coverage), *traffic["slowdowns"]):
@@ -198,19 +203,21 @@ class TopViewState:
     def _backend_table_lines(self, width: int) -> Iterator[Line]:
         upstreams = self._upstreams()
         rows = [each for upstream in upstreams for each in upstream["backends"]]
-        table = _TableLayout(COLUMNS, [(each["key"], _format_problem(each)) for each in rows], width)
+        has_figures = is_measured(self.overview["coverage"] if self.overview else None)
+        columns = COLUMNS if has_figures else UNMEASURED_COLUMNS
+        table = _TableLayout(columns, [(each["key"], _format_problem(each)) for each in rows], width)
         yield table.header_line("BACKEND")
         for upstream in upstreams:
             if self.search and not upstream["matching"]:
                 continue
-            total = _total_rate(upstream)
+            total = f"{_total_rate(upstream):.1f}" if has_figures else "-"
             unit = "TCP connections" if upstream["protocol"] == "tcp" else "requests"
             suffix = {"h2": " over HTTP/2", "fastcgi": " over FastCGI"}.get(upstream["protocol"] or "", "")
             suffix += f", {upstream['queue']} queued" if upstream["queue"] else ""
             suffix += ", panic mode: health status is ignored" if upstream["panic"] else ""
             yield Line(
                 f"{upstream['name']}  {upstream['usable']} of {upstream['total']} usable,"
-                f" {total:.1f} {unit}/s{suffix}",
+                f" {total} {unit}/s{suffix}",
                 "head" if upstream["usable"] == upstream["total"] else "warn",
             )
             for backend in upstream["backends"]:

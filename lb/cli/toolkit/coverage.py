@@ -21,3 +21,8 @@ def missing_member_warnings(coverage: api.Coverage) -> list[str]:
     """Return one line for each reason that members' figures are missing, with their names."""
     by_reason = group_names(sorted(coverage["unresponsive"].items()))
     return [f"the traffic of {', '.join(names)} is not included: {why}" for why, names in by_reason.items()]
+
+
+def is_measured(coverage: api.Coverage | None) -> bool:
+    """Whether any selected instance has responded. If none has, the figures are zero, but mean nothing."""
+    return coverage is None or bool(coverage["instances"])

@@ -27,6 +27,7 @@ CORRECTIONS_MAX = 4  # successive corrections that `ValueType._correct_or_drop_h
 NAME_MAX = 63
 
 NAME = re.compile(r"[A-Za-z0-9_.-]{1,63}")
+NAME_HINT = f'a name must have 1 to {NAME_MAX} letters, digits, "_", "-" or "."'
 VARIABLE_SCHEMA = {"type": "string", "pattern": r"\$\{"}  # `${VAR}` is allowed in place of any value.
 _QUOTED = r'"(?:[^"\\]|\\.)*"'
 _SUGGESTION = re.compile(rf"write ({_QUOTED}|\[{_QUOTED}(?:, {_QUOTED})*\])")
@@ -277,7 +278,7 @@ class Name(ValueType):
         """Accept letters, digits, `_`, `-` and `.`, but not the path segments `.` and `..`."""
         text = self.require_str(value)
         if not NAME.fullmatch(text) or text in {".", ".."}:
-            hint = f'a name must have 1 to {NAME_MAX} letters, digits, "_", "-" or "."'
+            hint = NAME_HINT
             if ":" in text:
                 address = text.removeprefix("http://")
                 hint = f'addresses belong in [upstream.NAME]: backends = ["{address}"]'

@@ -56,7 +56,7 @@ def test_traffic_of_three_members(group: MakeGroup, backends: list[Backend]) -> 
         assert warning in status.stdout
         assert warning in run(asked, "backend", "list").stderr
         until(lambda: listed() == 5, "the sum has the other members' requests")
-        assert " on 0 of 1 instances: 0 requests" in run(asked, "status", "--instance", silent.name).stdout
+        assert " on 0 of 1 instances: no figures" in run(asked, "status", "--instance", silent.name).stdout
         assert get(f"/v1/overview?instance={silent.name}")["coverage"]["instances"] == []
         until(lambda: silent.name in get("/v1/traffic?instance=*")["unresponsive"], "the history names it")
 
