@@ -115,8 +115,9 @@ def parse_list(content: bytes, setting: str) -> tuple[list[int], list[int]]:
         try:
             first, host_bits, bits = _parse_entry(entry, widens)
         except OSError, ValueError, KeyError:
-            cause = f": {NOT_UTF8}" if is_garbled(entry) else ""
-            raise ValueError(f"line {number} is not an IP address or a network{cause}") from None
+            raise ValueError(
+                f"line {number} is not an IP address or a network{_evident_cause(entry)}"
+            ) from None
         if host_bits == bits:
             raise ValueError(f"line {number} would match every client")
         masked = first >> host_bits << host_bits
@@ -147,6 +148,15 @@ def finish_last_line(content: bytes, read_previous: Callable[[], bytes]) -> tupl
     if not entry or entry in map(_without_comment, decode_lines(read_previous())):
         return content + b"\n", False
     return content[:start], True
+
+
+def _evident_cause(entry: str) -> str:
+    """Return what a spreadsheet or an editor has done to an invalid entry, as the end of a message."""
+    if is_garbled(entry):
+        return f": {NOT_UTF8}"
+    if not entry.isascii():
+        return ": it has a character that is not ASCII, which may be invisible"
+    return ": remove its quotes or commas" if '"' in entry or "," in entry else ""
 
 
 def _without_comment(line: str) -> str:

@@ -58,6 +58,14 @@ def test_error_has_the_number_of_the_line_but_not_its_text(setting: str, line: s
         packed(f"# first\n{line}\n", setting)
 
 
+@pytest.mark.parametrize(
+    ("line", "cause"), [('"192.0.2.1"', "quotes"), ("192.0.2.1,", "commas"), ("192.0.2.1\u200b", "invisible")]
+)
+def test_error_names_what_a_spreadsheet_or_a_page_has_added(line: str, cause: str) -> None:
+    with pytest.raises(ValueError, match=cause):
+        packed(line)
+
+
 def test_allow_file_must_not_have_host_bits() -> None:
     with pytest.raises(ValueError, match="line 1 has host bits"):
         packed("192.0.2.1/24\n", ALLOW_FILE)
