@@ -6,7 +6,6 @@ import re
 
 import pytest
 
-from config.guarded_site import GuardedSite
 from config.harness import ConfigDir
 
 LISTENER = '[listener.web]\naddress = ":8080"\n'
@@ -115,113 +114,6 @@ def test_other_routes_within_another_application_load(workdir: ConfigDir) -> Non
 
 
 OUTER = 'files = "www"'
-INNER = ('files = "www/team/next"', LOGIN)
-EXPOSED = '"/team/next/" serves them without its jwt'
-TEAM = 'files = "www/team"'
-DENY_AVOIDED = '"/team/next/" serves them without its deny'
-DENIED_SCRIPT = 'deny = "/xmlrpc.php"'
-SCRIPT_OFFERED = '"/team/xmlrpc.php" serves a file that it denies'
-
-
-@pytest.mark.parametrize(
-    ("outer", "inner", "message"),
-    [
-        ([OUTER], INNER, EXPOSED),
-        ([OUTER, BLOCKLIST], INNER, EXPOSED),
-        ([OUTER, 'deny = "/team/other/"'], INNER, EXPOSED),
-        ([OUTER, 'route.a = { path = "/team/", cache_control = "no-cache" }'], INNER, EXPOSED),
-        ([OUTER, OFFICE, 'route.a = { path = "/team/", skip = "ip_filter" }'], INNER, EXPOSED),
-        (['files = "link"'], INNER, EXPOSED),
-        ([OUTER], ['files = "link/team/next/"', LOGIN], EXPOSED),
-        ([APP, 'route.a = { path = "/s/", files = "www/team" }'], INNER, '"/s/next/" serves them'),
-        ([OUTER, 'plugins = { use = "rewrite", add_prefix = "/team" }'], INNER, '"/next/" serves them'),
-        ([OUTER, 'plugins = { use = "rewrite", add_prefix = "/shop" }'], INNER, ""),
-        ([OUTER], ['files = "www/a b"', OFFICE], '"/a%20b/" serves them without its ip_filter'),
-        ([OUTER], ['files = "www/team"', f'route.a = {{ path = "/next/", {LOGIN} }}'], EXPOSED),
-        ([OUTER], [APP, f'route.a = {{ path = "/x/", files = "www/team/next", {LOGIN} }}'], EXPOSED),
-        *(
-            ([OUTER], ['files = "www/team"', f'route.a = {{ path = "{each}", {LOGIN} }}'], EXPOSED)
-            for each in ("~^/next/", "~^/next", "~^/next(/|$)", "~(?i)^/next/", "~^/(next)/")
-        ),
-        (
-            [OUTER, 'deny = "/team/old/"'],
-            ['files = "www/team"', f'route.a = {{ path = "~^/(old|next)/", {LOGIN} }}'],
-            EXPOSED,
-        ),
-        ([OUTER], ['files = "www/team"', f'route.a = {{ path = "~^/next/a[.]pdf$", {LOGIN} }}'], ""),
-        ([OUTER, 'deny = "/team/"'], INNER, ""),
-        ([OUTER, "deny = '~^/team(/|$)'"], INNER, ""),
-        ([OUTER, 'route.a = { path = "/team/next/", respond.status = 404 }'], INNER, ""),
-        ([OUTER, f'route.a = {{ path = "/team/", {LOGIN} }}'], INNER, ""),
-        ([OUTER, 'route.a = { path = "/team/next/", files = "www/team/next" }'], INNER, ""),
-        ([OUTER, OFFICE], INNER, ""),
-        ([OUTER, ALL_BUT_OFFICE], INNER, ""),
-        ([OUTER], ['files = "www/team"', ALL_BUT_OFFICE], '"/team/" serves them without its ip_filter'),
-        ([OUTER, BLOCKLIST.replace(" }", ', allow = "0.0.0.0/0" }')], INNER, EXPOSED),
-        ([APP, 'route.a = { path = "=/favicon.ico", files = "www" }'], INNER, ""),
-        ([OUTER], [OUTER, LOGIN], ""),
-        *(([OUTER], [TEAM, f'deny = "{each}"'], DENY_AVOIDED) for each in ("/next/", "/next", "~^/next/")),
-        ([OUTER], [APP, f'route.a = {{ path = "/x/", {TEAM} }}', 'deny = "/x/next/"'], DENY_AVOIDED),
-        ([OUTER, 'deny = "/next/"'], [TEAM, 'deny = "/next/"'], DENY_AVOIDED),
-        ([OUTER, 'deny = "/team/next"'], [TEAM, 'deny = "/next/"'], ""),
-        ([OUTER, OFFICE], [TEAM, 'deny = "/next/"'], ""),
-        ([OUTER], [TEAM, 'deny = "/.git/"'], ""),
-        ([OUTER], [TEAM, f'route.a = {{ path = "/api/", {APP} }}', 'deny = "/api/internal/"'], ""),
-        ([OUTER], [OUTER, 'deny = "/next/"'], ""),
-        ([OUTER], [TEAM, DENIED_SCRIPT], ""),
-        ([OUTER, PHP, 'fastcgi.scripts = "=/index.php"'], [TEAM, DENIED_SCRIPT], ""),
-        ([OUTER, PHP, 'fastcgi.scripts = "/team/"'], [TEAM, DENIED_SCRIPT], SCRIPT_OFFERED),
-        ([OUTER, PHP], [TEAM, DENIED_SCRIPT], SCRIPT_OFFERED),
-        ([OUTER, 'types.php = "text/plain"'], [TEAM, DENIED_SCRIPT], SCRIPT_OFFERED),
-        ([OUTER, PHP, 'deny = "=/team/xmlrpc.php"'], [TEAM, DENIED_SCRIPT], ""),
-        ([OUTER, "deny = '~[.]json$'"], [TEAM, 'deny = "/composer.json"'], ""),
-        ([OUTER, "deny = '~[.]sql$'"], [TEAM, 'deny = "/composer.json"'], "a file that it denies"),
-        ([OUTER, "deny = '~[.]d$'"], [TEAM, 'deny = "/conf.d"'], '"/team/conf.d/" serves them'),
-        ([OUTER], ['files = "www2"', LOGIN], ""),
-        ([OUTER], ['files = "www/.next"', LOGIN], ""),
-        ([OUTER], ['files = "www/team"', BLOCKLIST], ""),
-        ([OUTER], [APP, LOGIN, 'route.a = { path = "/img/", files = "www/media" }'], ""),
-    ],
-)
-def test_a_public_site_around_a_protected_one(workdir: ConfigDir, outer, inner, message: str) -> None:
-    workdir.write("", "www/team/next/index.html")
-    workdir.write("", "www/team/conf.d/a")
-    (workdir.path / "link").symlink_to("www")
-
-    check(workdir, LISTENER + site("shop", *outer) + site("next", *inner), message)
-
-
-def test_the_remedies_close_the_inner_directory(workdir: ConfigDir) -> None:
-    inner = site("next", *INNER)
-    [error] = workdir.errors(LISTENER + site("shop", OUTER) + inner)
-    deny = re.search(r'deny = "\S+"', error.hint)[0]
-    fixed = GuardedSite(workdir, LISTENER + site("shop", OUTER, deny) + inner)
-    assert fixed.request("/team/next/a").route.name == "shop._deny"
-
-    text = f'{LISTENER}{inner}[route]\nshop = {{ host = "shop.test", {OUTER} }}\n'
-    [error] = workdir.errors(text)
-    keys = re.search(r"with (.*?) and (.*?),", error.hint)
-    fixed = GuardedSite(workdir, f'{text}closed = {{ host = "shop.test", {keys[1]}, {keys[2]} }}')
-    assert fixed.request("/team/next/a").route.name == "closed"
-
-
-def test_the_remedy_closes_a_file_that_the_inner_site_denies(workdir: ConfigDir) -> None:
-    inner = site("next", TEAM, 'deny = "/settings.ini"')
-    [error] = workdir.errors(LISTENER + site("shop", OUTER) + inner)
-    deny = re.search(r'deny = "\S+"', error.hint)[0]
-
-    fixed = GuardedSite(workdir, LISTENER + site("shop", OUTER, deny) + inner)
-
-    assert fixed.request("/team/settings.ini").route.name == "shop._deny"
-    assert "files =" not in error.hint  # A single file cannot be mounted.
-
-
-def test_flat_routes_for_different_hosts_count_as_sites(workdir: ConfigDir) -> None:
-    routes = f'a = {{ host = "a.test", {OUTER} }}\nb = {{ host = "b.test", {", ".join(INNER)} }}'
-
-    check(workdir, f"{LISTENER}[route]\n{routes}", EXPOSED)
-
-
 SECOND = "has the same directory as site.shop but not its fastcgi.scripts"
 
 

@@ -274,11 +274,11 @@ def test_a_redirect_to_another_host_confirms_that_it_drops_the_query():
     assert not result.closes_routes
 
 
-def test_a_public_site_denies_the_directory_of_a_protected_one():
+def test_a_public_site_around_a_protected_one_stays_open():
     site, result = site_of(
         "", "server { server_name b.example; root /srv/a/staff; auth_basic x; auth_basic_user_file users; }"
     )
-    assert site["deny"] == "/staff/"
+    assert site["files"] == "/srv/a"
     assert not result.closes_routes
 
 

@@ -18,6 +18,8 @@ or as the fallback. One fallback serves all pages of an application, so a route 
 route only if it names the script in `exposes`. The page that the fallback shows keeps its own rules too,
 whether a request reaches it as path info, through a rewrite, or where the application is mounted again.
 The rate limits of a script or a page are applied, and are no reason to refuse a request.
+
+The rules of another site apply only to the files in its own directory; see `inner_sites`.
 """
 
 from __future__ import annotations
@@ -57,6 +59,7 @@ from lb.http.access.file_places import (
     url_aliases,
 )
 from lb.http.access.file_readings import find_avoided_file_routes
+from lb.http.access.inner_sites import InnerSites, SiteDirectories
 from lb.http.access.loose_paths import apply_rate_limits, find_avoided_routes
 from lb.http.access.rewrite_analysis import Source
 from lb.http.access.script_pages import (
@@ -111,6 +114,7 @@ class FileGuardFactory:
         self._router = Router((), listeners, ())
         self._plugins = {each.name: (*plugins, *each.plugins) for each in listeners}
         self._mounts: dict[str, list[DirectoryUrl]] = {}  # The mounts, keyed by listener.
+        self._directories = SiteDirectories(self._router, listeners, plugins)
         for route in routes:
             self.add(route)
 
@@ -119,6 +123,7 @@ class FileGuardFactory:
         canonical = with_canonical_path(self._with_maintenance_check(route))
         self._routes.append(canonical)
         self._router.add(canonical)
+        self._directories.add(canonical)
 
     def _with_maintenance_check(self, route: Route) -> Route:
         """Return a route in which maintenance mode counts as one more plugin that controls access."""
@@ -133,18 +138,19 @@ class FileGuardFactory:
     def for_route(self, listener: str, route: Route) -> FileAccessChecker | None:
         """Return the guards of a route's files on a listener, or None if there can be none."""
         routes, route = self._routes_on(listener), self._with_maintenance_check(route)
-        if not any(each.files is None or missing_checks(each, route) for each in routes):
+        inner = self._directories.inner_sites(listener, route)
+        if inner is None and not any(each.files is None or missing_checks(each, route) for each in routes):
             return None
-        return FileAccessChecker(
-            self._router, listener, with_canonical_path(route), self._mounts_on(listener)
-        )
+        own = with_canonical_path(route)
+        return FileAccessChecker(self._router, listener, own, self._mounts_on(listener), inner)
 
     def for_scripts(self, listener: str, route: Route) -> FileAccessChecker | None:
         """Return the guards of a FastCGI route's scripts on a listener, or None if there can be none."""
         routes, route = self._routes_on(listener), self._with_maintenance_check(route)
-        plugins = self.plugins_of(listener, route)
+        inner = self._directories.inner_sites(listener, route)
         # An authentication service has path rules of its own, which a misplaced script name would avoid.
-        if not any(use.traits.asks_service for use in plugins) and not any(
+        asks_service = any(use.traits.asks_service for use in self.plugins_of(listener, route))
+        if not (inner or asks_service) and not any(
             refuses_or_checks(each, route) or extra_rate_limits(each, route) for each in routes
         ):
             return None
@@ -156,7 +162,7 @@ class FileGuardFactory:
             for found in directory_urls(_with_backend_directory(each), self.plugins_of(listener, each))
         ]
         own = with_canonical_path(route if route.files else _with_backend_directory(route))
-        checker = FileAccessChecker(self._router, listener, own, [*self._mounts_on(listener), *mounts])
+        checker = FileAccessChecker(self._router, listener, own, [*self._mounts_on(listener), *mounts], inner)
         checker.note_page_rules(route, routes)
         return checker
 
@@ -169,7 +175,7 @@ class FileGuardFactory:
             requires_client_cert=source.requires_client_cert,
         )
         mounts = [*directory_urls(route, ()), *self._mounts_on(listener)]
-        return FileAccessChecker(self._router, listener, route, mounts)
+        return FileAccessChecker(self._router, listener, route, mounts, None)
 
     def _routes_on(self, listener: str) -> list[Route]:
         return [each for each in self._routes if listener in (each.listeners or (listener,))]
@@ -187,12 +193,20 @@ class FileGuardFactory:
 class FileAccessChecker:
     """Decides which files one route on one listener must withhold."""
 
-    def __init__(self, router: Router, listener: str, route: Route, mounts: Sequence[DirectoryUrl]) -> None:
+    def __init__(
+        self,
+        router: Router,
+        listener: str,
+        route: Route,
+        mounts: Sequence[DirectoryUrl],
+        inner_sites: InnerSites | None,
+    ) -> None:
         files = route.files
         assert files is not None, "internal error: the route serves no files"
         self._router = router
         self._listener = listener
         self._route = route
+        self._inner_sites = inner_sites
         roots = self._roots = known_roots(route, files)
         self._mounts = [  # Keep the mounts that may serve the same files.
             (each, prefix, root)
@@ -241,6 +255,8 @@ class FileAccessChecker:
 
     def is_only_route(self, host: str) -> bool:
         """Whether every path of a host leads to the serving route, so that `check_file` refuses nothing."""
+        if self._inner_sites is not None:
+            return False
         tables = self._router.tables_for_host(self._listener, routed_host(self._route.hosts, host))
         match = tables[0].match_for_all_paths() if tables and not tables[0].has_protected_routes else None
         return match is not None and match.route is not None and match.route.name == self._route.name
@@ -258,6 +274,8 @@ class FileAccessChecker:
         Raises:
             ClientError: The request's work budget is used up.
         """
+        if (refusal := self._check_inner_sites(name, real)) is not None:
+            return refusal
         request.host = routed_host(self._route.hosts, request.host)
         urls = self._file_urls(request.host, name, real)
         # A rewrite by regular expression cannot be inverted, but this URL is known to lead here.
@@ -285,7 +303,8 @@ class FileAccessChecker:
             rewritten: The path that the script gets if a plugin has changed it, or else b"".
         """
         request.host = routed_host(self._route.hosts, request.host)
-        refusal = self._check_call(request, script, rewritten)
+        refusal = self._check_inner_sites(script.name, script.real)
+        refusal = refusal or self._check_call(request, script, rewritten)
         if refusal is None and values.was_queried:
             for reading in values.alternative_interpretations():
                 request.headers = reading
@@ -294,6 +313,18 @@ class FileAccessChecker:
                     break
         request.verdict.refusal = refusal
         return request.verdict
+
+    def _check_inner_sites(self, name: str, real: str) -> TargetRefusal | None:
+        """Check the other sites whose directories hold a file or a script."""
+        if self._inner_sites is None:
+            return None
+        own = f"{self._prefix}/{_percent_encode(name)}"
+        if any(is_exposed(self._route, each, None) for each in url_aliases(own)):
+            return None
+        for path in dict.fromkeys(self._full_paths(name) + self._full_paths(real)):
+            if (found := self._inner_sites.find_rule(self._listener, path)) is not None:
+                return TargetRefusal(self._route, found[0], own, found[1])
+        return None
 
     def _check_call(
         self, request: RoutingInputs, script: ScriptCall, rewritten: bytes

@@ -136,7 +136,7 @@ class _Layout:
         ]
         if site.https_redirect not in (0, 308):
             plugins.insert(0, {"use": "redirect", "https": True, "status": site.https_redirect})
-        settings = {**self._site_keys(site), **own, "deny": site.deny, "plugins": plugins}
+        settings = {**self._site_keys(site), **own, "plugins": plugins}
         comment = _comment(default) if is_merged and default.handling.closed_by else site.source.place
         yield Block(f"site.{name}", settings, comment, site=site, routes=(default,) if is_merged else ())
         route_names = _Names()

@@ -28,7 +28,6 @@ _VALUE: Final = r"""(\[(?:"[^"]*"|'[^']*'|[, ])*\]|"(?:[^"\\]|\\.)*"|'[^']*')"""
 _CONFIRMATION: Final = re.compile(
     rf"(?:confirm (?:it|that|the replacement) with|set) (skip|exposes) = {_VALUE}"
 )
-_DENY: Final = re.compile(rf"add deny = {_VALUE} to site\.(\w+)")
 
 
 class UnloadableError(OperatorError):
@@ -56,7 +55,7 @@ def _settle_sites(draft: ConfigDraft, sites: set[SiteDraft]) -> list[Block]:
         if not objections:
             return blocks
         # One error can cause others, so nothing is closed while a milder remedy is left.
-        if not [each for each in objections if _apply_remedy(draft, each, blocks)]:
+        if not [each for each in objections if _apply_remedy(draft, each)]:
             once_each = {each.block.header: each for each in reversed(objections) if each.block}
             if not [each for each in once_each.values() if _close(draft, each)]:
                 break
@@ -80,18 +79,11 @@ def _extend(values: list[str], more: list[str]) -> bool:
     return bool(added)
 
 
-def _apply_remedy(draft: ConfigDraft, objection: Objection, blocks: list[Block]) -> bool:
+def _apply_remedy(draft: ConfigDraft, objection: Objection) -> bool:
     """Apply the remedy that an error names, and return whether that has changed the draft."""
     block, hint = objection.block, objection.problem.hint
     if block is None or block.site is None:
         return False
-    if deny := _DENY.search(hint):
-        site = next((each.site for each in blocks if each.header == f"site.{deny[2]}"), None)
-        if site is not None:
-            draft.report.changed(
-                site.source, "its directory contains a protected site's files, which are now denied"
-            )
-            return _extend(site.deny, _strings(deny[1]))
     if confirmation := _CONFIRMATION.search(hint):
         key, values = confirmation[1], _strings(confirmation[2])
         for route in block.routes:

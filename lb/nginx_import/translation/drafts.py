@@ -94,12 +94,10 @@ class SiteDraft:
     source: Directive
     certificates: list[Table] = field(default_factory=list)
     https_redirect: int = 0
-    deny: list[str] = field(default_factory=list)
 
     def close(self, error: UntranslatableError) -> None:
         """Answer all requests with 503."""
         self.routes = [RouteDraft("/", closed_handling(error), self.source)]
-        self.deny = []
 
 
 @dataclass(slots=True)
