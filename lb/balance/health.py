@@ -181,7 +181,7 @@ def eligible_endpoints[E: EndpointLike](
         can_wait: Requests can wait for a backend. If no endpoint is healthy, none is then eligible.
     """
     ejected = frozenset(ejected)  # Both collections may have thousands of items.
-    active = [(endpoint, health) for endpoint, health in endpoints if _accepts_traffic(endpoint)]
+    active = [(endpoint, health) for endpoint, health in endpoints if accepts_traffic(endpoint)]
     healthy = [
         endpoint
         for endpoint, health in active
@@ -217,5 +217,6 @@ def eligible_endpoints[E: EndpointLike](
     return chosen, False
 
 
-def _accepts_traffic(endpoint: EndpointLike) -> bool:
+def accepts_traffic(endpoint: EndpointLike) -> bool:
+    """Whether the operator lets an endpoint have new requests."""
     return endpoint.state is State.ACTIVE and endpoint.weight > 0

@@ -54,6 +54,7 @@ class AccessRecord(TypedDict):
     plugin: NotRequired[str]
     cache: NotRequired[str]
     site: NotRequired[str]
+    failover: NotRequired[str]
     backend_error: NotRequired[str]
     grpc_status: NotRequired[int]
     closed_by: NotRequired[str]

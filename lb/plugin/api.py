@@ -165,7 +165,7 @@ class Request(RequestState):
     def backends(self) -> tuple[str, ...]:
         """
         The keys (identifiers) of the backends that you can pass to `prefer`. Backends with weight 0 are
-        included.
+        included, and so are those of the upstream's `failover`.
         """
         return self._origin.backend_keys()
 

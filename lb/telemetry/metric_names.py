@@ -232,6 +232,10 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     # Queue and plugins.
     "lb_queue_length": _gauge("upstream", "Requests waiting for a backend in the upstream's queue."),
+    "lb_failovers_total": _counter(
+        "upstream failover",
+        "Requests and TCP connections for `upstream` that went to a backend of its later tier `failover`.",
+    ),
     "lb_queue_rejections_total": _counter(
         "upstream", "Requests that were not queued because the upstream's queue was full."
     ),

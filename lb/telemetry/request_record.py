@@ -11,6 +11,7 @@ RECORD_FIELDS: Final = (
     "end", "ended", "first_byte_s", "host", "listener_name", "method", "minor", "raw_headers", "plugin",
     "request_id", "response_headers", "reused", "route_name", "scheme", "seconds", "site_name",
     "status", "target", "tries", "upstream_name", "delays", "user", "tls_version", "backend_error",
+    "failover",
     "grpc_status",
 )  # fmt: skip
 TCP_VERSION: Final = 4  # The `minor` of a TCP connection, which follows those of the HTTP versions.
@@ -145,6 +146,7 @@ class Record:
     site_name: str  # "" if the route belongs to no site
     route_name: str
     upstream_name: str
+    failover: str  # the later tier that took the request in place of that upstream, or ""
     backend_key: str
     # For each attempt: backend, seconds, outcome, and endpoint if it differs from the backend.
     tries: list[tuple[str, float, str, str]]
@@ -206,7 +208,7 @@ class TcpRecord(Record):
         self.connect_s = self.first_byte_s = None
         self.delays = None
         self.tries = []
-        self.backend_error = ""
+        self.backend_error = self.failover = ""
         self.reused = False
         self.closed_by = ""  # The side that closed first: `client`, `backend` or `proxy`.
 

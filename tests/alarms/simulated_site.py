@@ -78,6 +78,7 @@ def finish(sampler: ResultSampler, request: Request) -> None:
     record = Record()
     record.upstream_name, record.host, record.client_address = "shop", b"a", request.client
     record.seconds, record.first_byte_s, record.cache = seconds, seconds, ""
+    record.failover = ""
     if status == 499:
         sampler.add_abandoned(record, head, seconds)
     sampler.add_finished(record, head, RESPONSE if outcome == "ok" else None, status, outcome)

@@ -37,6 +37,7 @@ def record(**changes: Any) -> Record:
         "backend_key": "10.0.0.4:80",
         "tries": [("10.0.0.4:80", 0.011, "ok", "")],
         "backend_error": "",
+        "failover": "",
         "reused": True,
         "connect_s": None,
         "first_byte_s": 0.01,

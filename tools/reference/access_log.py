@@ -44,6 +44,7 @@ EXAMPLE: Final = {
     "reused": True,
     "user": b"",
     "backend_error": "",
+    "failover": "",
     "grpc_status": 0,
     "site_name": "",
     "route_name": "shop",

@@ -40,17 +40,27 @@ class PluginResult(TypedDict):
     status: int | None
 
 
+class SkippedTier(TypedDict):
+    """An upstream that leaves the request to its `failover`."""
+
+    upstream: str
+    reason: str
+
+
 class Routing(TypedDict, total=False):
     """
     The reasons for a routing decision, and the state of the selected upstream.
 
     If no backend is usable and requests wait for one, `wait_s` is the longest wait. Otherwise it is 0.
     If `own_backends` is true, `candidates` and `panic` concern only the backends of the request's host.
+    If the request fails over, the state is that of the upstream `failover`, which follows `skipped_tiers`.
     """
 
     reason: str
     routes: list[RouteMatch]
     own_backends: bool
+    failover: str
+    skipped_tiers: list[SkippedTier]
     candidates: list[Candidate]
     balance: str
     protocol: str

@@ -91,8 +91,9 @@ class ActionHandlers:
         result = await run_in_thread(partial(add_rewrite_explanation, result, query, decoded, on_disk=False))
         result |= describe_inheritance(result["route"], self._instance.config)
         if result.get("candidates"):
-            add_candidate_roles(self._instance, result["upstream"], result["candidates"])
-            add_traffic = partial(self._add_recent_traffic, result["upstream"], result["candidates"])
+            upstream = result.get("failover") or result["upstream"]
+            add_candidate_roles(self._instance, upstream, result["candidates"])
+            add_traffic = partial(self._add_recent_traffic, upstream, result["candidates"])
             await compute_from_counters_in_thread(add_traffic, self._instance)
         changes = None
         if uses := plugin_uses_in_explanation(result, decoded.config):

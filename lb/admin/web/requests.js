@@ -161,6 +161,7 @@ function show(title, explanation) {
     route: explanation.route || "none",
     reason: explanation.reason || null,
     upstream: explanation.upstream,
+    failover: explanation.upstream && explanation.failover,
     ...Object.fromEntries((explanation.tries ?? []).map((tried, i) =>
       [`attempt ${i + 1}`, `${tried.backend}${tried.endpoint ? ` at ${tried.endpoint}` : ""}: ${attemptOutcome(tried.outcome)} after ${millis(tried.duration_ms)}`])),
     "backend error": explanation.backend_error,

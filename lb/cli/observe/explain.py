@@ -109,8 +109,7 @@ def _print_routing(data: api.Explanation) -> None:
     if data["split"]:
         shares = ", ".join(f"{name} {share:.4g}" for name, share in data["split"].items())
         echo(f"split     {shares}: this request goes to {data['upstream']}")
-    echo(f"upstream  {data['upstream']}, {_format_algorithm_and_protocol(data)}, revision {data['revision']}")
-    _print_candidate_backends(data)
+    _print_tiers(data, data["upstream"], f", revision {data['revision']}")
 
 
 def _print_request_record(data: api.Request) -> None:
@@ -140,11 +139,16 @@ def _print_request_record(data: api.Request) -> None:
     if error := data.get("backend_error"):
         echo(f"error     {error}")
     if data["upstream"] and data["candidates"]:
-        echo(
-            f"upstream  {data['upstream']}, {_format_algorithm_and_protocol(data)}; "
-            "backends at the time of the request:"
-        )
-        _print_candidate_backends(data)
+        _print_tiers(data, data["upstream"], "; backends at the time of the request:")
+
+
+def _print_tiers(data: api.Routing, upstream: str, suffix: str) -> None:
+    """Print the tiers that the request skips, and then the one that serves it, with its backends."""
+    for tier in data.get("skipped_tiers", ()):
+        echo(f"upstream  {tier['upstream']} is skipped: {tier['reason']}")
+    serving = f"failover  {data['failover']}" if "failover" in data else f"upstream  {upstream}"
+    echo(f"{serving}, {_format_algorithm_and_protocol(data)}{suffix}")
+    _print_candidate_backends(data)
 
 
 def timing_phases(data: api.Request) -> dict[str, float]:

@@ -590,6 +590,12 @@ class UpstreamKeys(Section):
         ' checks and ejections (panic mode). "0%" disables panic mode. With a Redis check, the default is'
         ' "0%".',
     )
+    failover: NameStr | None = setting(
+        None,
+        "Upstream that takes the traffic while this one has no usable backend, and the retries for which this"
+        " one has no untried backend. That upstream may have a `failover` of its own.",
+        "standby",
+    )
     active_min: Fraction = setting(
         0.0,
         "Minimum percentage of backends that must remain active. A drain, removal or other change"

@@ -30,6 +30,7 @@ class NoCacheCause(Enum):
     # The request. The subject is empty, or says in parentheses what the credentials are.
     CREDENTIALS = "the request has credentials{}, and the response has neither public nor s-maxage"
     OTHER_VERSION = "the response is from the other version of a deploy"
+    FAILOVER = "the request failed over to another upstream"
 
     # The cache's resources.
     MEMORY_FULL = "cache.memory is full"

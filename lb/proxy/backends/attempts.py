@@ -61,6 +61,12 @@ class AttemptOwner(Protocol):
     def respond(self, reply: Reply) -> None:
         """End with `reply`, because no endpoint is available."""
 
+    def is_safe_for_trial(self) -> bool:
+        """Whether another attempt could follow if the first one failed."""
+
+    def on_tier_changed(self, upstream: LiveUpstream) -> None:
+        """Apply the settings of another tier (see `failover.py`), and set the `key` for its balancer."""
+
 
 class Attempts:
     """
@@ -120,7 +126,11 @@ class Attempts:
         self.stop_waiting()
         self._upstream.active -= 1
         if self._uses_budget:
-            self._upstream.budget.retrying -= 1
+            self.first_tier().budget.retrying -= 1
+
+    def first_tier(self) -> LiveUpstream:
+        """Return the upstream that `open` was given, whose rules and budget apply to all retries."""
+        return self._upstream
 
     def affinity(self) -> Affinity:
         """Return the say that the request has in the choice of its endpoint."""
@@ -132,15 +142,14 @@ class Attempts:
 
     # Picking an endpoint.
 
-    def start_first(self, now: float, *, is_retryable: bool) -> LiveEndpoint | None:
+    def start_first(self, now: float) -> LiveEndpoint | None:
         """
         Begin the first attempt and return its endpoint, or else queue or refuse the request.
 
         The caller connects by itself, because compiled code is slow to call a protocol's method.
-        `is_retryable` matters only while the upstream has `trials`.
         """
         upstream = self._upstream
-        endpoint = self._pick_trial(now, is_retryable=is_retryable) if upstream.trials else None
+        endpoint = self._pick_trial(now) if upstream.trials else None
         if endpoint is None:
             endpoint = upstream.pick(self.excluded, self.key, now, self.preferred)
             if upstream.outliers.suspects and endpoint is not None and self.affinity() is Affinity.NONE:
@@ -151,12 +160,13 @@ class Attempts:
             self._begin(endpoint, now)
         return endpoint
 
-    def _pick_trial(self, now: float, *, is_retryable: bool) -> LiveEndpoint | None:
+    def _pick_trial(self, now: float) -> LiveEndpoint | None:
         upstream, preferred = self._upstream, self.preferred
         # The clients of a backup must make trial requests, or they might never return from it.
         if preferred is not None and (self.has_pinned_connection or not preferred.backup):
             return None
-        safe = is_retryable and not upstream.outliers.is_failing_client(self._record.client_address, now)
+        is_failing_client = upstream.outliers.is_failing_client(self._record.client_address, now)
+        safe = self._owner.is_safe_for_trial() and not is_failing_client
         return upstream.pick_ejected_for_trial(self.excluded, self.key, now, safe=safe)
 
     def start_probe(self, now: float) -> None:
@@ -308,8 +318,10 @@ class Attempts:
         outcomes = [*(each[2] for each in self._record.tries), Failure.STATUS.value]
         if self._decide(Failure.STATUS, outcomes, now, replayable=replayable) is RetryDecision.NO:
             return False
-        entry = self._make_queue_entry([*self._tried, self.endpoint], now)
-        return self._upstream.dispatcher.can_serve(entry, now)
+        return self._can_serve_elsewhere([*self._tried, self.endpoint], now)
+
+    def _can_serve_elsewhere(self, tried: Sequence[LiveEndpoint], now: float) -> bool:
+        return self._upstream.dispatcher.can_serve(self._make_queue_entry(tried, now), now)
 
     def try_retry(
         self,
@@ -321,7 +333,7 @@ class Attempts:
         is_range_mismatch: bool = False,
     ) -> bool:
         """Start, queue or schedule a retry once the attempt on `endpoint` has ended, or else return False."""
-        upstream = self._upstream
+        upstream = self.first_tier()
         may_wait = upstream.policy.limits.wait_for_backend and failure in CONNECT_FAILURES
         if may_wait:
             self._wait_ends_at = upstream.dispatcher.wait_deadline(self._wait_ends_at, now)
@@ -353,7 +365,7 @@ class Attempts:
         """Apply the retry policy and budget. `outcomes` holds the outcome of each attempt so far."""
         if self._is_probe:
             return RetryDecision.NO
-        upstream = self._upstream
+        upstream = self.first_tier()
         retries = upstream.policy.retries
         if now < self._wait_ends_at and upstream.policy.limits.wait_for_backend:
             outcomes = without_connect_failures(outcomes)
@@ -377,7 +389,7 @@ class Attempts:
         is_safe = not self._is_probe and is_safe_to_retry(
             Failure.STATUS,
             wrote=self.was_sent,
-            idempotent=self._upstream.policy.retries.non_idempotent or self._record.method in IDEMPOTENT,
+            idempotent=self.first_tier().policy.retries.non_idempotent or self._record.method in IDEMPOTENT,
             replayable=replayable,
             responded=self._record.bytes_out > 0,
         )
@@ -389,7 +401,7 @@ class Attempts:
 
     def _may_retry_timeout(self) -> bool:
         # The attempt may still be running, so neither `non_idempotent` nor the budget's burst applies.
-        upstream, record = self._upstream, self._record
+        upstream, record = self.first_tier(), self._record
         return (
             upstream.policy.retries.timed_out
             and record.method in IDEMPOTENT

@@ -107,6 +107,7 @@ class CacheFill(ResponseFilter):
         "_fetch",
         "_fetched_at",
         "_granted",
+        "_has_failed_over",
         "_identity",
         "_is_refresh",
         "_lines",
@@ -163,6 +164,7 @@ class CacheFill(ResponseFilter):
         # This timer runs for THROTTLED_S_MAX after throttling starts.
         self._timer: asyncio.TimerHandle | None = None
         self._write_paused = False
+        self._has_failed_over = False
         self._ended = False  # The response has ended, but the client has not received all of it.
         self._reader: EntryReader | None = None  # replaces `_read_ahead` once the entry is complete
         self.is_paid = False  # See `RouteCacheView.fetch_in_background`.
@@ -175,6 +177,12 @@ class CacheFill(ResponseFilter):
                 self._stale_body = cache.shared.hold_body(exchange, stale)
         self._replacement: tuple[CacheEntry, ResponseRange] | None = None  # follows the backend's response
 
+    def on_tier_changed(self) -> None:
+        """Take back the stale entry's validators, which mean nothing to another upstream."""
+        if not self._has_failed_over:
+            self._has_failed_over = True
+            self._exchange.replace_request_head(self._request)
+
     # Response events.
 
     def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
@@ -185,6 +193,7 @@ class CacheFill(ResponseFilter):
             and head.status == 304
             and stale.conditional_header_lines
             and not head.fields.accel_redirect
+            and not self._has_failed_over
         ):
             self._serve_entry(self._refresh_entry(stale, head, now), "revalidated", now)
         elif self._is_failure_status(head.status) and self._can_serve_stale(now):
@@ -200,7 +209,10 @@ class CacheFill(ResponseFilter):
             signature = self._cache.cacheability.signature(
                 full.status, full.fields.forwarded, personal=self._identity is None
             )
-            if full.status in PARTIAL_STATUSES:
+            if self._has_failed_over:
+                self._mark_uncacheable(NoCacheReason(NoCacheCause.FAILOVER), now, FAILURE_PASS_S)
+                is_miss, has_reason = False, True
+            elif full.status in PARTIAL_STATUSES:
                 is_miss = self._handle_206_or_304(head, now)
                 has_reason = not is_miss and head.status == PARTIAL_CONTENT
             else:

@@ -67,11 +67,9 @@ def find_idle_connection(
 def should_hide_failure(
     exchange: BackendExchange, upstream: LiveUpstream, endpoint: LiveEndpoint, status: int
 ) -> bool:
-    """Whether `retries.failing_backend` applies to the response to a request without body or affinity."""
-    policy = upstream.policy
+    """Whether `retries.failing_backend`, if set, covers a response to a request without body or affinity."""
     return (
-        policy.retries.failing_backend
-        and status in policy.outlier.statuses
+        status in upstream.policy.outlier.statuses
         and exchange.method in (b"GET", b"HEAD")
         and all(each[2] != Failure.STATUS.value for each in exchange.tries)
         and upstream.outliers.fails_more_than_peers(endpoint)

@@ -92,7 +92,8 @@ class ResultSampler:
             if failure := "error" if outcome == "ok" else _FAILURES.get(outcome):
                 self._add_failure(record, head, failure, record.seconds)
         elif outcome == "ok" or status == 101 or (response is not None and is_streaming(head, response)):
-            period = self._periods.get(record.upstream_name) or self._start_period(record.upstream_name)
+            upstream = record.failover or record.upstream_name
+            period = self._periods.get(upstream) or self._start_period(upstream)
             period.response_count += 1
             if period.response_count <= self._size:
                 result = _classify_response(head, response, status)
@@ -125,7 +126,8 @@ class ResultSampler:
         return period
 
     def _add_failure(self, record: Record, head: RequestHead, result: RequestResult, seconds: float) -> None:
-        period = self._periods.get(record.upstream_name) or self._start_period(record.upstream_name)
+        upstream = record.failover or record.upstream_name
+        period = self._periods.get(upstream) or self._start_period(upstream)
         period.failure_count += 1
         if len(period.failures) >= self._size:
             return

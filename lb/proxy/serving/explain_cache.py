@@ -11,6 +11,7 @@ from lb.http1.parser import parse_request_head
 from lb.ipc.worker_messages import CacheQuery
 from lb.ipc.worker_reports import CacheLookup
 from lb.proxy.clients.null_client import BackgroundClient
+from lb.proxy.exchanges.balancer_keys import balancer_key
 from lb.proxy.exchanges.exchange import BackgroundExchange
 from lb.proxy.exchanges.plugin_hooks import apply_dry_run_changes
 from lb.proxy.serving.server import ProxyServer
@@ -50,7 +51,7 @@ def _simulate_cache_lookup(server: ProxyServer, query: CacheQuery) -> CacheLooku
     now = monotonic()
     exchange = BackgroundExchange(worker, context, upstream, BackgroundClient(listener, {}), info, head, now)
     exchange.claimed, exchange.user_name = (), ""
-    exchange.set_balancer_key(server.balancer_key(upstream, info, head.target, head.fields))
+    exchange.set_balancer_key(balancer_key(upstream, info, head.target, head.fields))
     if context.chain is not None:
         changes = query.changes or {"headers": {}, "target": "", "host": ""}
         exchange.claimed = apply_dry_run_changes(

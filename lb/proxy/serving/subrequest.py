@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import lru_cache
 from time import monotonic
 from typing import Final
 
-from lb.balance.two_versions import BalancerKey
-from lb.http.client_info import ClientInfo
 from lb.http.headers import header_pairs
-from lb.http.message import RequestFields, RequestHead, ResponseHead
+from lb.http.message import RequestHead, ResponseHead
 from lb.http.reply import Reply
 from lb.http1.fast_parser import parse_request
 from lb.http1.framing import BodyReader, BytesLike, as_bytes
 from lb.http1.parser import with_headers
 from lb.model import Listener
 from lb.plugin.subrequests import Call, ResultCallback, Subrequest, SubrequestResult
-from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.clients.null_client import BackgroundClient
+from lb.proxy.exchanges.balancer_keys import balancer_key
 from lb.proxy.exchanges.exchange import BackgroundExchange
 from lb.proxy.interfaces.filters import ResponseFilter
 from lb.proxy.serving.live_config import LiveConfig
@@ -28,13 +25,10 @@ LISTENERS_CACHED_MAX: Final = 64
 _FIXED_FIELDS_MAX: Final = 3  # Host, Via and Content-Length
 _INCOMPLETE: Final = Reply(502, "backend_bad_response", "the body is incomplete or too large")
 
-KeyFunction = Callable[[LiveUpstream, ClientInfo, bytes, RequestFields], BalancerKey]
-
 
 def start_subrequest(
     worker: WorkerState,
     config: LiveConfig,
-    balancer_key: KeyFunction,
     request: Subrequest,
     on_result: ResultCallback,
 ) -> Call | None:

@@ -33,6 +33,7 @@ from lb.net.half_close import TransferProgress, timeout_after_backend_close
 from lb.net.listen_table import UNIX_PREFIX, ForbiddenBackendError
 from lb.proxy.backends.attempts import NO_ATTEMPTS, Attempts
 from lb.proxy.backends.endpoint import LiveEndpoint
+from lb.proxy.backends.failover import FailoverAttempts
 from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.interfaces.backend import DEFAULT_KEY, PoolKey
 from lb.proxy.records.recent_requests import FAILED_STATUS
@@ -93,12 +94,13 @@ class Relay(SocketOwner):
     """Relays one client connection to a backend, and records the outcome."""
 
     __slots__ = (
-        "_attempts", "_backend", "_connection", "_early", "_hop", "_keepalive_at", "_kind", "_logged",
-        "_progress_at", "_record", "_state", "_stats", "_task", "_transfer", "_unacked", "_uploaded_at_fin",
-        "_upstream", "_worker", "client", "deadline",
+        "_attempts", "_backend", "_connection", "_early", "_hop", "_keepalive_at", "_key", "_kind",
+        "_logged", "_progress_at", "_record", "_state", "_stats", "_task", "_transfer", "_unacked",
+        "_uploaded_at_fin", "_upstream", "_worker", "client", "deadline",
     )  # fmt: skip
 
-    _upstream: LiveUpstream  # Set by `start`.
+    _upstream: LiveUpstream  # Set by `start`, and changed by a failover.
+    _key: bytes  # For hash balancing. `start` sets it if there are later tiers.
 
     def __init__(
         self, connection: TcpConnection, record: TcpRecord, route: Route | None, stats: TcpRouteStats
@@ -130,6 +132,8 @@ class Relay(SocketOwner):
         """Connect to a backend. `key` is for hash balancing, and `data` has already been read."""
         self._upstream = upstream
         self._kind = kind
+        if upstream.later_tiers:
+            self._attempts, self._key = FailoverAttempts(self._connection.started), key
         self._attempts.key = BalancerKey(upstream.stream_key or key)
         self._attempts.open(self, self._record, upstream)
         self._record.status = CLIENT_CLOSED_STATUS
@@ -140,7 +144,7 @@ class Relay(SocketOwner):
         if kind is StreamKind.POSTGRES_CANCEL:
             self.client.forward = self._on_data_after_cancel_request
         now = monotonic()
-        endpoint = self._attempts.start_first(now, is_retryable=True)
+        endpoint = self._attempts.start_first(now)
         if endpoint is None:
             self._poll_if_waiting(now)
         else:
@@ -230,6 +234,15 @@ class Relay(SocketOwner):
     def respond(self, reply: Reply) -> None:
         """Close because no endpoint is available. Only the log shows the reply."""
         self._give_up(reply.status, reply.outcome)
+
+    def is_safe_for_trial(self) -> bool:
+        """Return True, because nothing is sent until an attempt has connected."""
+        return True
+
+    def on_tier_changed(self, upstream: LiveUpstream) -> None:
+        """Apply the settings of another tier."""
+        self._upstream = upstream
+        self._attempts.key = BalancerKey(upstream.stream_key or self._key)
 
     def connect(self, endpoint: LiveEndpoint, now: float, *, fresh: bool = False) -> None:
         """Open a connection to `endpoint`. A relay never reuses one, so `fresh` makes no difference."""
@@ -330,7 +343,10 @@ class Relay(SocketOwner):
         self._state = _OPEN
         self._record.status = CONNECTED_STATUS
         seconds = self._record.connect_s = now - self._attempts.started
-        self._worker.meters.observe(self._stats.connect_seconds, seconds)
+        if self._record.failover:
+            self._worker.observe_failover_connect(self._record, seconds)
+        else:
+            self._worker.meters.observe(self._stats.connect_seconds, seconds)
         upstream.outliers.record_success(upstream, endpoint, self._attempts.started, now)
         self._attempts.open_stream(CONNECTED_STATUS, now)
         backend.active_at = now
