@@ -129,7 +129,6 @@ class MetricsWriter:
         self._slots_used = 0
         self._holes: dict[int, list[int]] = {}  # reusable records, by size in words
         self._by_owners: dict[tuple[OwnerKey, ...], list[SeriesLocation]] = {}
-        self._present: set[OwnerKey] | None = None
         self._removed: dict[tuple[OwnerKey, ...], float] = {}  # when one of the names was removed
         self._load_or_init()
         overflow = self._get_or_create_series(OVERFLOW, (), OVERFLOW_SLOTS)
@@ -174,13 +173,12 @@ class MetricsWriter:
         a different series. So `present` must include removed objects that still have requests in
         flight.
         """
-        if present != self._present:
-            self._present = present
-            for owners in self._by_owners:
-                if present.issuperset(owners):
-                    self._removed.pop(owners, None)
-                else:
-                    self._removed.setdefault(owners, now)
+        # Even if `present` is unchanged, objects may have come and gone since the last call.
+        for owners in self._by_owners:
+            if present.issuperset(owners):
+                self._removed.pop(owners, None)
+            else:
+                self._removed.setdefault(owners, now)
 
     def free_expired_series(self, now: float) -> bool:
         """

@@ -263,6 +263,18 @@ def test_a_backend_that_returns_within_ten_minutes_keeps_its_counts(memory: int)
     assert MetricsSnapshot([memory]).total("lb_backend_requests_total") == 0
 
 
+def test_backends_that_come_and_go_between_two_checks_lose_their_series(memory: int) -> None:
+    meters, present = MetricsWriter(memory), {("backend", "app", "stays")}
+    backend_slot(meters, "stays")
+    for wave in range(3):
+        for key in (f"brief-{wave}", "returns"):
+            backend_slot(meters, key)
+        meters.set_existing_config_objects(set(present), wave * 1000.0)
+        meters.free_expired_series(wave * 1000.0 + metrics.REMOVED_TTL_S)
+
+    assert list(MetricsSnapshot([memory]).sum_by("lb_backend_requests_total", "backend")) == [("stays",)]
+
+
 def test_successor_expires_series_of_its_predecessor(memory: int) -> None:
     backend_slot(MetricsWriter(memory), "gone")
     after = MetricsWriter(memory)
