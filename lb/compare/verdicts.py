@@ -21,6 +21,7 @@ from lb.compare.requests import Request
 ROUNDS_MAX: Final = 3  # The third shows whether a page only alternates between backends.
 # If both proxies answer like this, the request has probably not reached the rule that it should test.
 UNTESTED: Final = frozenset({429, 502, 504, *Failure}) - {Failure.CLOSED}
+PART_BYTES: Final = 64 * 1024
 _WORD: Final = re.compile(rb"[\w%+=\x80-\xff-]+")
 
 
@@ -94,8 +95,25 @@ def _is_noise(old: Sequence[bytes], new: Sequence[bytes]) -> bool:
     """Whether texts that are never the same on both sides differ only in words that change anyway."""
     if len(set(old)) < len(old) and len(set(new)) < len(new):
         return False  # Each side repeats itself, so it could also have repeated the other.
-    old_words, new_words = ([Counter(_WORD.findall(text)) for text in side] for side in (old, new))
-    return not _only_in(old_words, new_words) and not _only_in(new_words, old_words)
+    # Counted words take many times the memory of their text, so large texts are compared in parts.
+    count = 1 + max(map(len, (*old, *new))) // PART_BYTES
+    for parts in zip(*(_partition_words(text, count) for text in (*old, *new)), strict=True):
+        if all(part == parts[0] for part in parts):
+            continue
+        words = [Counter(match[0] for match in _WORD.finditer(part)) for part in parts]
+        old_words, new_words = words[: len(old)], words[len(old) :]
+        if _only_in(old_words, new_words) or _only_in(new_words, old_words):
+            return False
+    return True
+
+
+def _partition_words(text: bytes, count: int) -> list[bytearray]:
+    """Divide the words of a text among `count` parts. A word has the same part in every text."""
+    parts = [bytearray() for _ in range(count)]
+    for match in _WORD.finditer(text):
+        word = match[0]
+        parts[hash(word) % count] += word + b" "
+    return parts
 
 
 def _only_in(one: Sequence[Counter[bytes]], other: Sequence[Counter[bytes]]) -> Counter[bytes]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from itertools import cycle
 
 import pytest
@@ -50,6 +51,24 @@ def test_verdicts(old: list[int | str], new: list[int | str], kind: Kind | None)
     found = compare(REQUEST, lambda: next(pairs))
 
     assert (found and found.kind) == kind
+
+
+@pytest.mark.parametrize(("new_title", "kind"), [("cart", None), ("blog", Kind.CONTENT)])
+def test_large_changing_page_needs_little_more_memory_than_its_bodies(
+    monkeypatch: pytest.MonkeyPatch, new_title: str, kind: Kind | None
+) -> None:
+    monkeypatch.setattr("lb.compare.verdicts.PART_BYTES", 512)
+    page = " ".join(map(str, range(5_000)))
+    pairs = iter([(answer(f"cart {page} a{n}"), answer(f"{new_title} {page} b{n}")) for n in range(3)])
+    tracemalloc.start()
+    try:
+        found = compare(REQUEST, lambda: next(pairs))
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert (found and found.kind) == kind
+    assert peak < 3 * 6 * len(page)
 
 
 @pytest.mark.parametrize(
