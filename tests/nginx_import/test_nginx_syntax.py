@@ -1,5 +1,7 @@
 """Reading nginx's files, and the sample URLs that they give."""
 
+import tracemalloc
+
 import pytest
 
 from lb.nginx_import.samples import sample_urls
@@ -37,11 +39,36 @@ def test_words_are_split_as_nginx_splits_them(text, expected):
         ("index a\ndeny all;", "a.conf:1: this directive swallows the rule"),
         ("proxy_pass;", "a.conf:1: proxy_pass lacks an argument"),
         ("a {" * 40, "blocks are nested"),
+        pytest.param("\na" + "\nb" * 10_001, "a.conf:2: this directive has more than 10,000", id="arguments"),
+        pytest.param("a " + "b" * 20_000 + ";", "a.conf:1: this value has more than 16,384", id="value"),
     ],
 )
 def test_bad_syntax_is_reported_with_its_line(text, error):
     with pytest.raises(NginxSyntaxError, match=error):
         parse_config(text, "a.conf")
+
+
+def test_words_of_all_directives_are_limited(monkeypatch):
+    monkeypatch.setattr("lb.nginx_import.syntax.parser.WORDS_MAX", 5)
+    with pytest.raises(NginxSyntaxError, match=r"a\.conf:2: the config has more than 5 words"):
+        parse_config("a b c;\nd e f;", "a.conf")
+
+
+@pytest.mark.parametrize(
+    ("form", "unit"),
+    [("a %s;", "b"), ('a "%s";', "\\n"), ("a '%s';", "\\n"), ("a_by_lua_block { '%s'", "b"), ("%s;", " ")],
+)
+def test_long_token_needs_no_memory_for_each_character(form, unit):
+    text = form % (unit * 200_000)
+    tracemalloc.start()
+    try:
+        with pytest.raises(NginxSyntaxError):
+            parse_config(text, "a.conf")
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak < 3 * len(text)
 
 
 def test_a_site_file_includes_from_the_main_directory_and_keeps_missing_includes(tmp_path):

@@ -13,18 +13,21 @@ from typing import Final, NamedTuple
 
 from lb.nginx_import.syntax.tree import NginxSyntaxError
 
+WORD_LENGTH_MAX: Final = 16_384
+
+# The repeats are possessive, because `re` otherwise remembers every step, even in an atomic group.
 _TOKEN: Final = re.compile(
     r"""
     (?P<blank>[ \t\r\n]+|\#[^\n]*)
     | (?P<mark>[{};])
-    | "(?P<double>(?>(?:[^"\\]+|\\.)*))"
-    | '(?P<single>(?>(?:[^'\\]+|\\.)*))'
-    | (?P<word>(?!["'])(?>(?:\$\{|\\.|[^ \t\r\n{;\\])+))
+    | "(?P<double>(?:[^"\\]+|\\.)*+)"
+    | '(?P<single>(?:[^'\\]+|\\.)*+)'
+    | (?P<word>(?!["'])(?:\$\{|\\.|[^ \t\r\n{;\\])++)
     """,
     re.VERBOSE | re.DOTALL,
 )
 _LUA_TOKEN: Final = re.compile(
-    r"""\[(=*)\[.*?(?:\]\1\]|\Z) | --(?!\[=*\[)[^\n]* | (["'])(?>(?:\\.|(?!\2)[^\\\n])*)\2? | [{}]""",
+    r"""\[(=*)\[.*?(?:\]\1\]|\Z) | --(?!\[=*\[)[^\n]* | (["'])(?:\\.|(?!\2)[^\\\n])*+\2? | [{}]""",
     re.VERBOSE | re.DOTALL,
 )
 _ESCAPE: Final = re.compile(r"""\\([\\"'ntr])""")
@@ -56,6 +59,9 @@ def tokenise(text: str, file: str) -> Iterator[Token]:
         elif kind != "blank":
             if kind != "word" and text[end : end + 1] not in _AFTER_QUOTE:
                 raise NginxSyntaxError(file, line, "text follows a closing quote; check the quotes")
+            if end - position > WORD_LENGTH_MAX:
+                problem = f"this value has more than {WORD_LENGTH_MAX:,} characters; check the quotes"
+                raise NginxSyntaxError(file, line, problem)
             word = _ESCAPE.sub(lambda escape: _CONTROL_CHARACTERS.get(escape[1], escape[1]), match[kind])
             directive = directive or word
             yield Token(word, line)

@@ -20,6 +20,8 @@ from lb.nginx_import.syntax.sources import (
 from lb.nginx_import.syntax.tree import TABLES, Directive, NginxConfig, NginxSyntaxError
 
 DIRECTIVES_MAX: Final = 200_000
+ARGUMENTS_MAX: Final = 10_000  # Of one directive.
+WORDS_MAX: Final = 1_000_000  # The names and arguments of all directives.
 INCLUDED_FILES_MAX: Final = 20_000
 DEPTH_MAX: Final = 32  # Of blocks, and of includes.
 
@@ -92,6 +94,7 @@ class _Parser:
         self.assumed: list[Directive] = []
         self._characters = 0
         self._directives = 0
+        self._words = 0
         self._files = 0
 
     def short_name(self, path: str) -> str:
@@ -106,6 +109,7 @@ class _Parser:
         for token in tokenise(text, file):
             if not token.is_mark:
                 words.append(token)
+                self._count_word(words, file)
             elif token.text == "}" and words:
                 break
             elif token.text == "}" and len(blocks) > 1:
@@ -128,6 +132,18 @@ class _Parser:
         self._characters += len(text)
         if self._characters > BYTES_MAX:
             raise too_large(file)
+
+    def _count_word(self, words: list[Token], file: str) -> None:
+        """Count the last of a directive's `words`."""
+        self._words += 1
+        if len(words) > 1 + ARGUMENTS_MAX:
+            problem = (
+                f'this directive has more than {ARGUMENTS_MAX:,} arguments; add a missing ";", or split it'
+            )
+            raise NginxSyntaxError(file, words[0].line, problem)
+        if self._words > WORDS_MAX:
+            problem = f"the config has more than {WORDS_MAX:,} words; import it in parts"
+            raise NginxSyntaxError(file, words[0].line, problem)
 
     def _directive(self, words: list[Token], file: str, block: Directive, *, is_block: bool) -> Directive:
         args = tuple(each.text for each in words[1:])

@@ -13,7 +13,7 @@ from lb.support.text_files import decode_text
 
 BYTES_MAX: Final = 16 * 1024 * 1024  # Of one file, and of all files with each repeated include.
 _DUMP_HEADING: Final = re.compile(r"^# configuration\sfile (.+):\r?\n", re.MULTILINE)
-_DUMP_PREAMBLE: Final = re.compile(r"(?>(?:nginx: .*\n|\d{4}/\d\d/\d\d .*\n|\s)*)")
+_DUMP_PREAMBLE: Final = re.compile(r"(?:nginx: .*\n|\d{4}/\d\d/\d\d .*\n|\s)*+")
 _WILDCARD: Final = re.compile(r"[*?[]")
 
 
