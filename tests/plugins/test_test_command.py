@@ -49,6 +49,7 @@ def test_commands_suggested_for_a_new_plugin_succeed() -> None:
     [
         "def test_a(): assert {}",
         "async def test_a(): assert {}",
+        "def test_a() -> ImportedForTypeChecking: assert {}",
         "class TestA:\n  def test_a(self): assert {}",
         "from unittest import TestCase\nclass A(TestCase):\n  def test_a(self): assert {}",
     ],

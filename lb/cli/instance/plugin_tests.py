@@ -11,6 +11,7 @@ import asyncio
 import inspect
 import sys
 import unittest
+from annotationlib import Format
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
@@ -34,7 +35,7 @@ class FunctionTest(unittest.TestCase):
 
     def runTest(self) -> None:  # noqa: N802
         """Call the function, and await it if it is a coroutine function."""
-        parameters = inspect.signature(self._function).parameters.values()
+        parameters = inspect.signature(self._function, annotation_format=Format.STRING).parameters.values()
         if required := [each.name for each in parameters if each.default is each.empty]:
             self.fail(
                 f"the test has parameters ({', '.join(required)}), so it did not run; "
