@@ -23,6 +23,10 @@ SITE = '[site.a]\nhost = "a.example"\ntls = false\nbackends = "127.0.0.1:9001"\n
         TO_APP + 'header.authorization = "Bearer${X}*"',
         SITE + 'route.b.cookie.key = "=${X}"',
         SITE + 'route.b.query.key = "${X}"',
+        SITE + 'plugins = { use = "rewrite", add_prefix = "/tenants/${X}" }',
+        SITE + 'route.b = { path = "/b", plugins = [{ use = "rewrite", add_prefix = "/${X}/" }] }',
+        SITE + 'plugins = { use = "authorize", allow.user = ["ann", "*${X}"] }',
+        SITE + '[plugins]\nuse = { use = "authorize", allow.group = "${X}*" }',
     ],
 )
 def test_empty_variable_that_widens_a_route_is_refused(workdir: ConfigDir, text: str) -> None:
@@ -39,6 +43,8 @@ def test_empty_variable_that_widens_a_route_is_refused(workdir: ConfigDir, text:
         ('path = "/api${X}"', True),
         ('host = "shop${X}.example"', True),
         ('plugins = { use = "headers", response.set.path = "v${X}" }', True),
+        ('plugins = { use = "rewrite", add_prefix = "/v1${X}" }', True),
+        ('plugins = { use = "rewrite", add_prefix = "/a/${X:-}" }', False),
         ('path = "/api/${X:-}"', False),
         ('header.x-key = "=${X:-}"', False),
     ],

@@ -39,7 +39,8 @@ To set a number from a variable, put the variable in quotes: `workers = "${WORKE
 With `${VAR:-default}`, Accord uses `default` if the variable is unset or empty.
 Without a default, an unset variable is an error.
 So is an empty one in a route's `header`, `cookie` or `query`.
-The same holds for the last segment of `files`, `fastcgi.root` or `path`.
+The same holds for the last segment of `files`, `fastcgi.root`, `path` or `add_prefix`.
+It also holds for a pattern in a plugin's `allow` of which only `*` remains.
 Elsewhere, an empty variable causes a warning; to allow it anywhere, write `${VAR:-}`.
 Errors and warnings show the reference instead of the variable's value.
 A warning may show a value of fewer than eight characters.
