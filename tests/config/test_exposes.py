@@ -240,3 +240,11 @@ def test_workers_refuse_the_other_ways_to_a_shared_script(workdir: ConfigDir, ro
 
     assert refusal is not None
     assert GuardedSite(workdir, text + suggested_line(refusal.remedy()), disk).request(url).refusal is None
+
+
+def test_the_first_remedy_keeps_the_url_that_an_auth_service_sees(workdir: ConfigDir) -> None:
+    [error] = workdir.errors(f"{SHOP}plugins = [{SERVICE}, {STRIP}]")
+    first, second = error.hint.split("; ")
+
+    assert "set exposes = " in first
+    assert second.startswith("only if the service's rules name the backend's paths")

@@ -14,6 +14,8 @@ PHP = f'{APP}\nprotocol = "fastcgi"'
 OFFICE = 'plugins = { use = "ip_filter", allow = "10.0.0.0/8" }'
 LOGIN = f'plugins = {{ use = "jwt", algorithms = "HS256", secret = "{"s" * 40}" }}'
 ALL_BUT_OFFICE = 'plugins = { use = "ip_filter", deny = ["0.0.0.0/0", "::/0"], exempt = "10.0.0.0/8" }'
+LIMIT = 'plugins = { use = "rate_limit", rate = "1/s" }'
+CDN_FILTER = 'plugins = { use = "header_filter", deny.CF-Connecting-IP = "203.0.113.7" }'
 BLOCKLIST = 'plugins = { use = "ip_filter", deny = "192.0.2.1" }'
 
 
@@ -56,6 +58,10 @@ def check(workdir: ConfigDir, text: str, message: str) -> None:
         ('path = "/private/<id>", respond.status = 401', "is literal text"),
         ('path = "/old/{id}", respond.status = 410', ""),
         (f'path = "/old/{{id}}", {BLOCKLIST}', ""),
+        ('path = "/realms/{realm}/login", plugins = "login_limit"', "is literal text"),
+        (f'path = "/users/:id", {LIMIT}', "is literal text"),
+        (f'path = ["/odata/$batch", "/v1/jobs:run"], {LIMIT}', ""),
+        (f'path = "/a/", {CDN_FILTER}', "never sees CF-Connecting-IP"),
         (f'path = ["/wiki/Talk:Home", "/v1/tasks:cancel", "/b/%7Bid%7D"], {LOGIN}', ""),
         (f'method = "DELETE", {LOGIN}', "jwt protects DELETE but not POST"),
         (f'path = "/items/", method = ["PUT", "PATCH"], {OFFICE}', "ip_filter protects PUT but not POST"),
@@ -73,6 +79,11 @@ def check(workdir: ConfigDir, text: str, message: str) -> None:
 )
 def test_protection_that_misses_its_requests(workdir: ConfigDir, form, keys: str, message: str) -> None:
     check(workdir, form(keys), message)
+
+
+def test_a_filter_sees_an_address_header_that_a_listener_trusts(workdir: ConfigDir) -> None:
+    trust = 'trusted_proxies = "10.0.0.1"\ntrusted_headers = "cf-connecting-ip"\n'
+    check(workdir, nested(f'path = "/a/", {CDN_FILTER}', trust), "")
 
 
 def test_a_placeholder_below_the_login_of_the_site_loses_nothing(workdir: ConfigDir) -> None:

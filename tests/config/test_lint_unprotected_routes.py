@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from config.harness import SMALLEST, ConfigDir
-from lb.config.checks import lint_unprotected_routes
+from lb.config.checks import route_pairs
 from lb.config.checks.cross_checks import LISTED_MAX
 
 OFFICE = 'upstream = "app", plugins = { use = "ip_filter", allow = "10.0.0.0/8" }'
@@ -48,7 +48,7 @@ def test_the_lint_says_where_it_stops(workdir: ConfigDir, monkeypatch: pytest.Mo
     config = f'route.a = {{ path = "~/[.]git", {FORBID} }}\n{routes}{SMALLEST}'
     assert f"only the first {LISTED_MAX} warnings" in workdir.load(config).warnings[LISTED_MAX]
 
-    monkeypatch.setattr(lint_unprotected_routes, "COMPARISONS_MAX", 1)
-    [warning] = workdir.load(config).warnings
+    monkeypatch.setattr(route_pairs, "COMPARISONS_MAX", 1)
+    warning = workdir.load(config).warnings[-1]
     assert warning.startswith("route.a and later routes were not checked")
     assert "would take over 1 comparisons" in workdir.messages(config.replace(FORBID, OFFICE))[0]

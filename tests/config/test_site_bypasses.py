@@ -339,7 +339,7 @@ def test_a_flat_route_never_receives_the_requests_of_a_site(workdir: ConfigDir) 
 def test_a_route_inherits_nothing_from_a_route_with_a_shorter_path(workdir: ConfigDir) -> None:
     text = f"""{SHOP}
     route.api = {{ path = "/api/", backends = "127.0.0.1:8001", body_max = "1MiB", plugins = "compress" }}
-    route.upload = {{ path = "/api/upload", timeout = "5s" }}
+    route.upload.path = "/api/upload"
     """
     route = workdir.load(text).config.route["shop.upload"]
 

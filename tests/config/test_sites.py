@@ -216,7 +216,10 @@ ERRORS = [
         "ambiguous",
     ),
     (ADMIN + f'plugins = {OFFICE}\nroute.a = {{ path = "/admin/a", skip = "ip_filter" }} #!', "ambiguous"),
-    (ADMIN + f'plugins = {OFFICE}\nroute.a.path = "/admin/a" #!', "takes requests from shop.admin"),
+    (
+        ADMIN + f'plugins = {OFFICE.replace("10.", "11.")}\nroute.a.path = "/admin/a" #!',
+        "takes requests from shop.admin",
+    ),
     (ADMIN + 'route.a.path = "=/admin/a" #!', "takes requests from shop.admin"),
     (ADMIN + 'route.a = { path = "/admin", method = "GET" } #!', "takes requests from shop.admin"),
     (ADMIN.replace("/admin/", "~[.]php$") + 'route.a.path = "/a/" #!', "takes requests from shop.admin"),

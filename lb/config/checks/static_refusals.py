@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from lb.config.checks.path_index import directory_of
-from lb.config.checks.route_nesting import RoutePath
+from lb.config.checks.route_models import RoutePath
+from lb.config.checks.route_overlap import directory_of
 from lb.http.routes.pattern_prefixes import has_alternatives
 
 _PHP_NAMES: Final = re.compile(r"(?:\\\.|\[\.\])php\$?$")

@@ -15,13 +15,12 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey, missing_networks_error
-from lb.config.checks.route_overlap import as_model
+from lb.config.checks.route_models import RoutePath
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.schema import Config, Route
 from lb.config.source.toml_positions import Path
 from lb.config.values.addresses import parse_backend_address, parse_listen_address
 from lb.http.routes.host_patterns import patterns_that_cover
-from lb.http.routes.route_order import route_precedence
 from lb.http.routes.route_patterns import path_matches
 from lb.model import TCP
 
@@ -137,7 +136,7 @@ def _matching_routes(config: Config, listener: str, patterns: list[str], path: s
     """Yield a listener's routes that have one of the host `patterns` and match `path`, by precedence."""
     for pattern in patterns:
         ranked = [
-            (route_precedence(as_model(name, route, own_path)), name)
+            (RoutePath(name, route, own_path).rank, name)
             for name, route in config.route.items()
             if pattern in (config.host_patterns(route) or [_ANY_HOST])
             and listener in (route.listener or config.listener)

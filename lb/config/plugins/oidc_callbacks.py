@@ -7,13 +7,12 @@ from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
 from lb.config.checks.cross_checks import ConfigErrorAtKey
-from lb.config.checks.route_overlap import as_model
+from lb.config.checks.route_models import RoutePath
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.schema import Config
 from lb.config.source.toml_positions import Path
 from lb.config.values.value_errors import quote_value
 from lb.http.routes.host_patterns import is_in_domain, patterns_that_cover
-from lb.http.routes.route_order import route_precedence
 from lb.http.routes.route_patterns import path_matches
 from lb.support.host_port import split_host_port
 
@@ -132,7 +131,7 @@ class _Callbacks:
         for pattern in dict.fromkeys((*patterns_that_cover(host), _ANY_HOST)):
             logins = self._by_host.get(pattern, [])
             ranked = [
-                (route_precedence(as_model(each.route, route, own_path)), index)
+                (RoutePath(each.route, route, own_path).rank, index)
                 for index, each in enumerate(logins)
                 if (route := self._routes.get(each.route)) is not None
                 for own_path in route.paths()

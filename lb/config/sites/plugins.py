@@ -33,12 +33,6 @@ def site_plugins(site: PlacedSite) -> list[SitePlugin]:
     return found
 
 
-def entries_named(name: str, entries: Sequence[PluginEntry]) -> list[PluginEntry]:
-    """Return the entries that a name in `skip` refers to. An entry's id takes precedence."""
-    exact = [each for each in entries if (each.id or each.use) == name]
-    return exact or [each for each in entries if each.use == name]
-
-
 def inherited_plugins(
     plugins: Iterable[SitePlugin],
     own: Sequence[PluginEntry],

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from lb.http.paths import decode_path, fold_case, normalise_path
 from lb.http.regex import compile_regex
-from lb.http.routes.client_networks import are_ambiguous
+from lb.http.routes.client_networks import ClientLists
 from lb.http.routes.host_readings import HOST_LENGTH_MAX
 from lb.http.routes.value_patterns import ValuePattern, pattern_for
 from lb.http.work_budget import charge_rules
@@ -104,7 +104,6 @@ def find_route_conflicts(routes: Sequence[Route]) -> list[tuple[str, str]]:
     Each route is paired only with its first duplicate, so 1,000 identical routes do not produce
     half a million errors.
     """
-    found = []
     by_conditions: dict[object, list[Route]] = {}
     for route in routes:
         conditions = (
@@ -116,15 +115,22 @@ def find_route_conflicts(routes: Sequence[Route]) -> list[tuple[str, str]]:
                 for key, each in header_cookie_query_patterns(route)
             ),
         )
-        others = by_conditions.setdefault(conditions, [])
-        for other in others:
+        by_conditions.setdefault(conditions, []).append(route)
+    return [pair for group in by_conditions.values() if len(group) > 1 for pair in _conflicts_among(group)]
+
+
+def _conflicts_among(routes: list[Route]) -> list[tuple[str, str]]:
+    """Return the conflicts among routes that differ at most in their listeners and their clients."""
+    found = []
+    clients = ClientLists([each.clients for each in routes])
+    for position, route in enumerate(routes):
+        earlier: Iterable[int] = clients.ambiguous_before(position) if route.clients else range(position)
+        for index in earlier:
+            other = routes[index]
             if other.name == route.name:
                 continue  # The route lists the same path twice.
-            if route.clients and not are_ambiguous(route.clients, other.clients):
-                continue
             shared = set(route.listeners) & set(other.listeners)
             if shared or not route.listeners or not other.listeners:
                 found.append((other.name, route.name))
                 break
-        others.append(route)
     return found
