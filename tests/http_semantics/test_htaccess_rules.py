@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 
 import pytest
 
 from lb.fs.htaccess_file import read_htaccess
 from lb.http.files.htaccess_patterns import NamePattern
-from lb.http.files.htaccess_rules import HtaccessRules
+from lb.http.files.htaccess_rules import EVERYONE, NOBODY, PATTERNS_MAX, SOME, HtaccessRules
 from lb.http.files.private_files import reason_for_privacy
 from lb.http.files.project_layout import project_web_roots
 from lb.model import Files
@@ -22,43 +23,108 @@ BOTH_VERSIONS = """
   Deny from all
 </IfModule>
 """
+LOGIN = "AuthType Basic\nRequire valid-user\n"
+
+
+def admitted(*texts: str, ignored: tuple[str, ...] = ()) -> int:
+    """Return who may have a.sql, below directories that have these rules from the top down."""
+    rules = {"d/" * depth: HtaccessRules(text.encode()) for depth, text in enumerate(texts)}
+    name, public = "d/" * len(texts) + "a.sql", Files("/srv", ignore_htaccess=ignored)
+    if not reason_for_privacy(public, name, (), rules.get):
+        return EVERYONE
+    return (
+        NOBODY if reason_for_privacy(replace(public, has_access_control=True), name, (), rules.get) else SOME
+    )
 
 
 @pytest.mark.parametrize(
-    ("text", "verdict"),
+    "text",
     [
-        ("Require all denied", True),
-        ("\ufeffDENY From ALL\r\n", True),
-        ("Require all \\\n  denied", True),
-        ("Order allow,deny", True),
-        ("Order Allow,Deny\nAllow from all\nDeny from all", True),
-        (BOTH_VERSIONS, True),
-        ("<Limit GET POST>\nDeny from all\n</Limit>", True),
-        ("Deny from all\n<Limit POST>\nAllow from all\n</Limit>", True),
-        ("<Files *>\nDeny from all\n</Files>", True),
-        ('<FilesMatch "(?i)\\.(SQL|log)$">\nRequire all denied\n</FilesMatch>', True),
-        ("Deny from all\n<Files ~ '\\.png$'>\nAllow from all\n</Files>", True),
-        ("Deny from all\n<Files a.sql>\nHeader set A b\n</Files>", True),
-        ("</Files>\n<Files>\n</Files>\nDeny from all", True),
-        ("Allow from None\nDeny from all", True),
-        ("Deny from all\nAllow from none 10.0.0.1", False),
-        ("Require all granted", False),
-        ("Require all denied\nRequire ip 10.0.0.0/8", False),
-        ("Order deny,allow\nDeny from all\nAllow from 10.0.0.1", False),
-        ("Deny from all\nSatisfy Any", False),
-        ('Deny from all\n<Files "*.sql">\nAllow from all\n</Files>', False),
-        ('Deny from all\n<FilesMatch "^(?!secret)">\nAllow from all\n</FilesMatch>', False),
-        ("# Deny from all\nOptions -Indexes", None),
-        ("Order deny,allow\nDeny from 192.0.2.1", None),
-        ("<Files *.php>\nDeny from all\n</Files>", None),
-        ('<FilesMatch "^(?!a)">\nDeny from all\n</FilesMatch>', None),
-        ("<LimitExcept GET HEAD>\nDeny from all\n</LimitExcept>", None),
-        ("<IfModule !mod_rewrite.c>\nRequire all denied\n</IfModule>", None),
-        ("<If \"%{HTTP_HOST} == 'a'\">\nRequire all denied\n</If>", None),
+        "Require all denied",
+        "\ufeffDENY From ALL\r\n",
+        "Require all \\\n  denied",
+        "Order allow,deny",
+        "Order Allow,Deny\nAllow from all\nDeny from all",
+        BOTH_VERSIONS,
+        "<IfVersion >= 2.4>\nRequire all denied\n</IfVersion>",
+        "<IfVersion < 3>\nRequire all denied\n</IfVersion>",
+        "<IfVersion !<= 2.2>\nRequire all denied\n</IfVersion>",
+        "<Limit GET POST>\nDeny from all\n</Limit>",
+        "Deny from all\n<Limit POST>\nAllow from all\n</Limit>",
+        "Require all denied\n<If \"%{HTTP_HOST} == 'a'\">\nRequire all granted\n</If>",
+        "<RequireAll>\nRequire all denied\nRequire all granted\n</RequireAll>",
+        "<Files *>\nDeny from all\n</Files>",
+        '<Files "[^b].sql">\nDeny from all\n</Files>',
+        '<FilesMatch "(?i)\\.(SQL|log)$">\nRequire all denied\n</FilesMatch>',
+        "Deny from all\n<Files ~ '\\.png$'>\nAllow from all\n</Files>",
+        "Deny from all\n<FilesMatch '(a)\\1'>\nAllow from all\n</FilesMatch>",
+        "Deny from all\n<Files a.sql>\nHeader set A b\n</Files>",
+        "</Files>\n<Files>\n</Files>\nDeny from all",
+        "Allow from None\nDeny from all",
     ],
 )
-def test_only_a_denial_for_everyone_closes_a_file(text: str, verdict: bool | None) -> None:
-    assert HtaccessRules(text.encode()).denies("a.sql") is verdict
+def test_rules_that_admit_nobody(text: str) -> None:
+    assert admitted(text) == NOBODY
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        LOGIN,
+        LOGIN + "Deny from all\nSatisfy any",
+        "Require all denied\nRequire ip 10.0.0.0/8",
+        "Require all denied\n<Files a.sql>\nRequire local\n</Files>",
+        "Require method POST",
+        "<RequireAll>\n<RequireAny>\nRequire local\n</RequireAny>\nRequire all granted\n</RequireAll>",
+        "Order deny,allow\nDeny from all\nAllow from 10.0.0.1",
+        "Deny from all\nAllow from none 10.0.0.1",
+        "Order allow,deny\nAllow from all\nDeny from env=!office",
+    ],
+)
+def test_rules_that_admit_only_some_clients(text: str) -> None:
+    assert admitted(text) == SOME
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Require all granted",
+        "Require ip 192.0.2.7\nRequire all granted",
+        "Require method GET POST",
+        "<RequireAll>\nRequire all granted\nRequire not ip 192.0.2.7\n</RequireAll>",
+        "<RequireAll>\nRequire all granted\n<RequireNone>\nRequire env bot\n</RequireNone>\n</RequireAll>",
+        "Deny from all\nSatisfy Any",
+        LOGIN + "Deny from all\nAllow from env=!staging\nSatisfy any",
+        'Deny from all\n<Files "*.sql">\nAllow from all\n</Files>',
+        'Deny from all\n<FilesMatch "^(?!secret)">\nAllow from all\n</FilesMatch>',
+        "# Deny from all\nOptions -Indexes",
+        "Order deny,allow\nDeny from 192.0.2.1",
+        "Order deny,allow\nAllow from 192.0.2.1",
+        "Order allow,deny\nAllow from all\nDeny from env=bot",
+        "<Files *.php>\nDeny from all\n</Files>",
+        '<FilesMatch "^(?!a)">\nDeny from all\n</FilesMatch>',
+        f"<LimitExcept GET HEAD>\n{LOGIN}</LimitExcept>",
+        "<IfModule !mod_authz_core.c>\nDeny from all\n</IfModule>",
+        "<IfVersion < 2.4>\nDeny from all\n</IfVersion>",
+        "<IfVersion 2.2>\nDeny from all\n</IfVersion>",
+        f"<If \"%{{HTTP_HOST}} == 'a'\">\n{LOGIN}</If>",
+    ],
+)
+def test_rules_that_admit_a_stranger(text: str) -> None:
+    assert admitted(text) == EVERYONE
+
+
+def test_only_patterns_with_access_rules_have_a_limit() -> None:
+    def sections(suffix: str, rule: str, count: int) -> str:
+        return "".join(f"<Files {number}{suffix}>\n{rule}\n</Files>\n" for number in range(count))
+
+    names = sections(".sql", "Deny from all", PATTERNS_MAX + 1)
+
+    assert admitted(names) == EVERYONE
+    assert admitted(names + "<Files a.sql>\nDeny from all\n</Files>") == NOBODY
+    assert admitted(sections(".*", "Header set A b", PATTERNS_MAX + 1)) == EVERYONE
+    assert admitted(sections(".*", "Deny from all", PATTERNS_MAX)) == EVERYONE
+    assert admitted(sections(".*", "Deny from all", PATTERNS_MAX + 1)) == NOBODY
 
 
 NAMES = ("a.sql", "a.png", "A.PNG", "index.php", ".env", ".well-known", "(a)", "a.png.sql")
@@ -86,18 +152,32 @@ def test_an_expression_that_cannot_be_read_matches_nothing(source: str) -> None:
     assert not any(map(NamePattern(source).matches, NAMES))
 
 
+BY_NAME = "<Files *.sql>\nRequire all denied\n</Files>"
+
+
 @pytest.mark.parametrize(
-    ("top", "below", "is_private"),
+    ("top", "below", "expected"),
     [
-        ("<Files *.sql>\nRequire all denied\n</Files>", "Require all granted", True),
-        ("<Files *.sql>\nRequire all denied\n</Files>", "<Files a.*>\nRequire all granted\n</Files>", False),
-        ("<Files *.sql>\nRequire all denied\n</Files>", "Allow from all\nSatisfy any", False),
-        ("<Files *.log>\nRequire all denied\n</Files>\nRequire all denied", "Require all granted", False),
+        (BY_NAME, "Require all granted", NOBODY),
+        (BY_NAME, "<Files a.*>\nRequire all granted\n</Files>", EVERYONE),
+        (BY_NAME, "Allow from all\nSatisfy any", EVERYONE),
+        ("Require all denied", "Require all granted", EVERYONE),
+        ("Deny from all", "Require all granted", NOBODY),
+        (LOGIN, "Allow from all", SOME),
+        (LOGIN + "Allow from all\nSatisfy any", "Allow from all", SOME),
+        ("Deny from all\nAllow from 10.0.0.1", "Deny from 192.0.2.1", EVERYONE),
     ],
 )
-def test_opening_a_directory_keeps_the_denials_by_name(top: str, below: str, is_private: bool) -> None:
-    rules = {"": HtaccessRules(top.encode()), "open/": HtaccessRules(below.encode())}
-    assert bool(reason_for_privacy(Files("/srv"), "open/deep/a.sql", (), rules.get)) is is_private
+def test_a_subdirectory_replaces_only_rules_of_the_same_kind(top: str, below: str, expected: int) -> None:
+    assert admitted(top, below) == expected
+
+
+@pytest.mark.parametrize(
+    ("top", "below", "expected"),
+    [("", LOGIN, EVERYONE), ("Require all denied", LOGIN, EVERYONE), (LOGIN, "Require all denied", SOME)],
+)
+def test_an_ignored_file_only_grants(top: str, below: str, expected: int) -> None:
+    assert admitted(top, below, ignored=("/d/.htaccess",)) == expected
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be"])

@@ -405,7 +405,7 @@ class PathReadings:
 def _destination(match: Match) -> object:
     """Return all that decides which backend, file or script gets a request, and with which path."""
     route = match.route or _DEFAULT_ROUTE
-    files = route.files and replace(route.files, cache_control="")
+    files = route.files and replace(route.files, cache_control="", has_access_control=False)
     prefix = mount_prefix(route.mount_path) if route.files or route.fastcgi else ""
     rewrites = [use.settings for use in route.plugins if use.traits.redirects or use.traits.rewrites_path]
     return match.kind, match.upstream, route.split, files, route.fastcgi, prefix, rewrites

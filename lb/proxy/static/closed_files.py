@@ -1,5 +1,5 @@
 """
-Keeps track of the `.htaccess` files and the layout of a PHP site's directory; see `private_files`.
+Keeps track of the `.htaccess` files and the layout of a site's directory; see `private_files`.
 
 Only lookups consult these rules, so a remembered file costs nothing. Instead, `refresh` looks for changes in
 the background, and a change makes all remembered files need a new lookup; see `check_context`.
@@ -7,6 +7,7 @@ the background, and a change makes all remembered files need a new lookup; see `
 
 from __future__ import annotations
 
+import logging
 import os
 from collections import deque
 from math import inf
@@ -20,6 +21,10 @@ from lb.http.files.htaccess_rules import HtaccessRules
 from lb.http.files.private_files import reason_for_privacy
 from lb.http.files.project_layout import project_web_roots
 from lb.model import Files
+from lb.support.log_throttle import LogThrottle
+from lb.support.sanitize import sanitize
+
+log = logging.getLogger("lb.proxy.static.file_cache")  # The JSON log shows one name for static files.
 
 DIRECTORIES_MAX: Final = 32_768  # Known directories. This exceeds the number of remembered files.
 REFRESHED_MAX: Final = 500  # Directories that one `refresh` examines.
@@ -44,7 +49,7 @@ class ClosedFiles:
     The rules of one `files` directory. Its methods may block, and several threads may call them.
 
     Attributes:
-        generation: It increases whenever an earlier result of `reason_for` may have become wrong.
+        generation: It increases whenever an earlier result of `is_closed` may have become wrong.
         refreshed_at: The monotonic time at which the last `refresh` began.
     """
 
@@ -57,14 +62,19 @@ class ClosedFiles:
         self._roots: tuple[str, ...] = ()
         self._roots_at = -inf
         self._lock = Lock()  # It is never held during a system call.
+        self._log_throttle = LogThrottle(60.0)
         self.generation = 0
         self.refreshed_at = -inf
 
-    def reason_for(self, name: str) -> str:
-        """Return why an existing file is private, or "" if it may be served. May raise OSError."""
+    def is_closed(self, name: str, *, is_script: bool = False) -> bool:
+        """Whether a file or a script is private, which is logged. May raise OSError."""
         now = monotonic()
-        roots = self._web_roots(now)
-        return reason_for_privacy(self._settings, name, roots, lambda each: self._rules_of(each, now))
+        roots = () if is_script else self._web_roots(now)  # `ScriptFinder` has considered the layout.
+        reason = reason_for_privacy(self._settings, name, roots, lambda each: self._rules_of(each, now))
+        if reason and self._log_throttle.allow(now):
+            directory = self._settings.directory
+            log.warning("files: %r in %s is not served, because %s", name, directory, sanitize(reason))
+        return bool(reason)
 
     def refresh(self) -> None:
         """Look for changes in the next `REFRESHED_MAX` directories, if that is due."""

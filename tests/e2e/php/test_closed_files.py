@@ -1,4 +1,4 @@
-"""A PHP site does not serve what its `.htaccess` files or its layout keep private."""
+"""A site does not serve what its `.htaccess` files or its layout keep private."""
 
 from __future__ import annotations
 
@@ -52,6 +52,28 @@ def test_the_nearest_rule_decides(shared: Shared, tmp_path: Path) -> None:
     until(lambda: "/data/.htaccess denies it" in site.log())
 
 
+def test_a_login_closes_files_and_scripts_unless_the_route_repeats_it(shared: Shared, tmp_path: Path) -> None:
+    write(
+        tmp_path,
+        {"index.php": "", ".htaccess": "Require valid-user", "open/.htaccess": "Require all granted"},
+    )
+    for top in ("staff", "office", "office/old", "open"):
+        write(tmp_path / top, {"a.css": "text", "index.php": ""})
+    write(tmp_path, {"office/old/.htaccess": DENY})
+    office = 'route.office = { path = "/office/", plugins = { use = "ip_filter", allow = "127.0.0.1" } }'
+    site = shared(CONFIG.replace("ROOT", str(tmp_path)) + office)
+
+    assert served(site, "staff/a.css", "office/old/a.css", "office/a.css", "open/a.css") == [
+        "office/a.css",
+        "open/a.css",
+    ]
+    for path in ("", "page", "staff", "staff/", "staff/index.php/a", "office/old/"):
+        assert site.ask(f"/{path}").status == 404, path
+    for path in ("open/", "office/", "OFFICE/page"):  # Both routes still have the same destination.
+        assert site.ask(f"/{path}").status >= 500, path
+    assert "does not run, because /.htaccess admits only some clients" in reason(site, "staff/")
+
+
 def test_other_sites_do_not_publish_what_the_application_closes(shared: Shared, tmp_path: Path) -> None:
     for top in ("www/shop/media", "docs"):
         write(tmp_path / top, {"a.css": "text", "paid/a.pdf": "text", "paid/.htaccess": DENY})
@@ -62,9 +84,9 @@ def test_other_sites_do_not_publish_what_the_application_closes(shared: Shared, 
     shop = CONFIG.replace("ROOT", str(tmp_path / "www/shop")).replace('"*"', '"shop.test"')
     site = shared("\n".join([shop, '[site.assets]\nhost = "*"\ntls = false', *routes]))
 
-    tops = ("around/shop/media", "same/media", "within", "apart")
+    tops = ("around/shop/media", "same/media", "within", "apart")  # The last one has nothing to do with PHP.
     assert len(served(site, *(f"{each}/a.css" for each in tops))) == len(tops)
-    assert served(site, *(f"{each}/paid/a.pdf" for each in tops)) == ["apart/paid/a.pdf"]
+    assert not served(site, *(f"{each}/paid/a.pdf" for each in tops))
     assert "/paid/.htaccess denies it" in reason(site, "within/paid/a.pdf")
 
 
