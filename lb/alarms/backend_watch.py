@@ -243,7 +243,9 @@ def _upstreams_with_affinity(config: Config) -> set[str]:
     }
     for (table, name, *_), entry in iter_plugin_entries(config.plugins, config.listener, config.route):
         if entry.traits.chooses_backend:
-            names.update(config.route[str(name)].upstream_names() if table == "route" else config.upstream)
+            names.update(
+                config.destinations(config.route[str(name)]) if table == "route" else config.upstream
+            )
     return names
 
 

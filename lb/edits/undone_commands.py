@@ -123,13 +123,12 @@ class _Check:
         before, after = comparison.before, comparison.after
         in_use = frozenset(dict(before.shares)), frozenset(dict(after.shares))
         # An upstream with 0% counts too, because a later `lb split set` would not be checked.
-        for previous, targets in (in_use, (before.upstreams, after.upstreams)):
+        named = (before.upstreams, after.upstreams), (before.auth_upstreams, after.auth_upstreams)
+        reached = [(self._old.with_tiers(old), self._new.with_tiers(new)) for old, new in named]
+        pairs = dict.fromkeys([*named, *reached])
+        for previous, targets in (in_use, *pairs):
             yield from self._revivals(comparison, previous, targets)
-        yield from self._revivals(comparison, before.auth_upstreams, after.auth_upstreams)
-        for previous, targets in (
-            (before.upstreams, after.upstreams),
-            (before.auth_upstreams, after.auth_upstreams),
-        ):
+        for previous, targets in pairs:
             for name in sorted(previous - targets) if targets - previous else ():
                 yield from self._upstream_loss(name, targets, self._may_be_rename(comparison, name))
             yield from self._promotions(previous, targets)

@@ -68,6 +68,18 @@ REFUSED = {
         STORE,
         f"`lb backend drain shop {A}` (by an operator via a at 1970",
     ),
+    "rename of a standby after a drain": (
+        site("shop", f'{backends("c")}failover = "spare"') + upstream("spare", "ab"),
+        "drain spare a",
+        site("shop", f'{backends("c")}failover = "standby"') + upstream("standby", "ab"),
+        f"`lb backend drain spare {A}`",
+    ),
+    "failover to a drained backend": (
+        SHOP,
+        "drain shop a",
+        site("shop", f'{AB}failover = "standby"') + upstream("standby", "a"),
+        f"`lb backend drain shop {A}`",
+    ),
     "rename after a disable": (SHOP, "disable shop a", STORE, "`lb backend disable shop"),
     "rename after a removal": (SHOP, "remove shop a", STORE, f"`lb backend remove shop {A}` (by an operator"),
     "rename after weight 0": (SHOP, "zero shop a", STORE, "--weight 0` (by"),
@@ -289,6 +301,11 @@ REFUSED = {
     ),
 }
 APPLIED = {
+    "failover to other backends": (
+        SHOP,
+        "drain shop a",
+        site("shop", f'{AB}failover = "spare"') + upstream("spare", "c"),
+    ),
     "rename that lists the backup": (SHOP, "backup shop b", site("store", WITH_BACKUP)),
     "rename that promotes the file's backup": (site("shop", WITH_BACKUP), "", STORE),
     "route to the backup alone": (SHOP, "backup shop b", SHOP + route("shop", backends("b"))),

@@ -302,7 +302,7 @@ def _check_route_and_plugins(route: Route, config: Config) -> Iterator[Ineffecti
 
 
 def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
-    upstreams = route.upstream_names()
+    upstreams = config.destinations(route)
     has_upgrades = route.upgrade not in ([], _DEFAULT_UPGRADE)
     if not upstreams:
         # With one upstream, `split_by` applies to the splits that `lb split set` creates.
@@ -342,7 +342,7 @@ def _check_trace_plugin_endpoint(entry: PluginEntry) -> Iterator[IneffectiveSett
 
 def _check_route_plugin(entry: PluginEntry, route: Route, config: Config) -> Iterator[IneffectiveSetting]:
     """Check a built-in plugin against the route that it is on."""
-    upstreams = [config.upstream[name] for name in route.upstream_names()]
+    upstreams = [config.upstream[name] for name in config.destinations(route)]
     # A rewrite also has an effect through later plugins, and through the redirects that it reverses.
     only_rewrites = (
         entry.use == "rewrite" and entry is route.plugins[-1] and "redirects" not in entry.settings

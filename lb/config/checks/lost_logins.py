@@ -19,10 +19,11 @@ from lb.http.routes.match import CLIENT_AUTH
 def find_lost_logins(nesting: RouteNesting) -> Iterator[IneffectiveSetting]:
     """Yield an error for each such check, and for each name in a flat route's `skip` that skips nothing."""
     guards = [each for each in nesting.paths() if own_checks(each.route)]
+    config, routes = nesting.config, nesting.routes
     pairs = chain(
-        overriding_pairs(nesting.routes, [each for each in guards if not each.route.site]),
+        overriding_pairs(config, routes, [each for each in guards if not each.route.site]),
         # A site's routes compete only with each other, and their number has no limit.
-        overriding_pairs(nesting.routes, [each for each in guards if each.route.site], is_limited=False),
+        overriding_pairs(config, routes, [each for each in guards if each.route.site], is_limited=False),
     )
     # For each route, the guards that it outranks, and whether their paths may really overlap.
     # Any guard permits `skip`, so that operators need not predict what `are_disjoint` can prove.

@@ -10,7 +10,7 @@ from lb.config.checks.protection import access_checks, own_checks
 from lb.config.checks.route_index import Checks, RouteIndex, Scope, scopes_of
 from lb.config.checks.route_models import RoutePath, paths_of
 from lb.config.checks.route_overlap import may_share_requests
-from lb.config.sections.schema import Route
+from lb.config.sections.schema import Config, Route
 from lb.http.routes.route_patterns import host_matches
 
 COMPARISONS_MAX: Final = 200_000  # Pairs of routes, so that thousands on one host still load quickly.
@@ -29,7 +29,7 @@ class TooManyComparisonsError(Exception):
 
 
 def overriding_pairs(
-    routes: Mapping[str, Route], guards: Sequence[RoutePath], *, is_limited: bool = True
+    config: Config, routes: Mapping[str, Route], guards: Sequence[RoutePath], *, is_limited: bool = True
 ) -> Iterator[tuple[RoutePath, RoutePath]]:
     """
     Yield each guard with each path of `routes` that outranks it, unless their literal starts differ.
@@ -45,19 +45,19 @@ def overriding_pairs(
         for name, each in routes.items()
         if each.site in sites and each.respond is None and not each.internal
     }
-    index = RouteIndex(paths_of(serving), lambda each: scopes_of(each) + _destinations(each), _checks)
+    index = RouteIndex(paths_of(serving), lambda each: scopes_of(each) + _destinations(config, each), _checks)
     compared: set[tuple[str, str]] = set()
     for guard in guards:
         # A route for a more specific host is another application, unless it has the same destination.
         has_many_hosts = not guard.route.host or any(each[0] == "*" for each in guard.route.host)
-        destinations = _destinations(guard.route) if has_many_hosts else []
+        destinations = _destinations(config, guard.route) if has_many_hosts else []
         required = own_checks(guard.route) if guard.route.respond is None else frozenset()
         for other in index.near(guard, destinations, lacking=required):
             if is_limited:
                 compared.add((guard.name, other.name))
             if len(compared) > COMPARISONS_MAX:
                 raise TooManyComparisonsError(guard)
-            if other.name != guard.name and _overrides(other, guard):
+            if other.name != guard.name and _overrides(config, other, guard):
                 yield guard, other
 
 
@@ -65,18 +65,20 @@ def _checks(route: Route) -> Checks:
     return frozenset() if route.skip else access_checks(route)
 
 
-def _destinations(route: Route) -> list[Scope]:
+def _destinations(config: Config, route: Route) -> list[Scope]:
     """Return the scopes in which flat routes for different hosts can reach the same content."""
-    return [("", f"to {each}") for each in [*route.upstream_names(), route.files] if each and not route.site]
+    reached = [] if route.site else [*config.destinations(route), route.files]
+    return [("", f"to {each}") for each in reached if each]
 
 
-def _overrides(other: RoutePath, guard: RoutePath) -> bool:
+def _overrides(config: Config, other: RoutePath, guard: RoutePath) -> bool:
     if not may_share_requests(other.conditions, guard.conditions):
         return False
     if other.rank < guard.rank and not set(scopes_of(guard.route)).isdisjoint(scopes_of(other.route)):
         return True
     hosts = guard.route.host
-    return not set(_destinations(guard.route)).isdisjoint(_destinations(other.route)) and any(
+    shared = set(_destinations(config, guard.route)).intersection(_destinations(config, other.route))
+    return bool(shared) and any(
         each not in hosts and (not hosts or any(host_matches(own, each) for own in hosts))
         for each in other.route.host
     )

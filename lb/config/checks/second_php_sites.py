@@ -52,7 +52,7 @@ def _applications(config: Config, route: Route) -> list[tuple[str, ...]]:
     fallback = route.fallback_script()
     keys: list[tuple[str, ...]] = [(fallback, os.path.realpath(route.files))] if route.files else []
     root = (route.fastcgi and route.fastcgi.root) or os.path.realpath(route.files or "/")
-    for name in route.upstream_names():
+    for name in config.destinations(route):
         servers = [each.address for each in config.upstream[name].backends or ()] or [name]
         keys += [(fallback, root, each) for each in servers]
     return keys

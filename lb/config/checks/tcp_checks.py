@@ -242,7 +242,7 @@ def _relayed_upstreams(name: str, listener: Listener, config: Config) -> list[st
     routes = (each for each in config.route.values() if name in each.listener and config.relays_tcp(each))
     default = [listener.upstream or config.implicit_upstream()] if listener.protocol == TCP else []
     names = [*default, *(each for route in routes for each in route.upstream_names())]
-    return list(dict.fromkeys(filter(None, names)))
+    return config.with_tiers(filter(None, names))
 
 
 def _check_loops(config: Config) -> Iterator[IneffectiveSetting]:

@@ -30,7 +30,8 @@ def find_auth_service_errors(
             continue
         seen.add(entry.owner or path)
         if entry.values["upstream"]:
-            yield from _check_upstream(config, path, entry.values)
+            for name in config.with_tiers([entry.values["upstream"]]):
+                yield from _check_upstream(config, path, name, entry.values)
         elif listener := _own_listener(config, entry.values["url"]):
             yield ConfigErrorAtKey(
                 (*path, "url"),
@@ -41,8 +42,12 @@ def find_auth_service_errors(
             )
 
 
-def _check_upstream(config: Config, path: Path, values: Mapping[str, Any]) -> Iterator[ConfigErrorAtKey]:
-    name, at = values["upstream"], (*path, "upstream")
+def _check_upstream(
+    config: Config, path: Path, name: str, values: Mapping[str, Any]
+) -> Iterator[ConfigErrorAtKey]:
+    """Check the service's upstream, or one of its later tiers."""
+    at, is_first = (*path, "upstream"), name == values["upstream"]
+    subject = "this upstream" if is_first else f"its failover {quote_value(name)}"
     upstream = config.upstream.get(name)
     site = next((each.site for each in config.route.values() if each.divided_upstream == name), "")
     token = next((each for each in config.admin.tokens if name in each.upstreams), None)
@@ -54,7 +59,7 @@ def _check_upstream(config: Config, path: Path, values: Mapping[str, Any]) -> It
     elif token is not None:
         yield ConfigErrorAtKey(
             at,
-            f"the {token.role} token {quote_value(token.name)} may add backends to this upstream, so its"
+            f"the {token.role} token {quote_value(token.name)} may add backends to {subject}, so its"
             " holder could approve any request as any user",
             f"remove {quote_value(name)} from that token's upstreams in admin.tokens",
         )
@@ -62,9 +67,9 @@ def _check_upstream(config: Config, path: Path, values: Mapping[str, Any]) -> It
         message = "forward_auth cannot use FastCGI, because only a route can choose the script to run"
         yield ConfigErrorAtKey(at, message, "use an upstream that speaks HTTP")
     elif upstream.proxy_protocol != "off":
-        message = "forward_auth cannot send a PROXY header, which this upstream requires"
+        message = f"forward_auth cannot send a PROXY header, which {subject} requires"
         yield ConfigErrorAtKey(at, message, "use an upstream without proxy_protocol")
-    elif values["host"] and upstream.host_header != "preserve":
+    elif is_first and values["host"] and upstream.host_header != "preserve":
         message = "host has no effect here, because the upstream's host_header replaces it"
         yield ConfigErrorAtKey((*path, "host"), message, "remove one of them")
 

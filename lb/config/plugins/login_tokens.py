@@ -69,7 +69,7 @@ def _provider_upstreams(config: Config, entries: Mapping[Path, PluginEntry]) -> 
                 pages = [url.rstrip("/") + each for each in _PROVIDER_PATHS] if key == "issuer" else []
                 behind = (name for each in pages for name in _upstreams_behind(config, each))
                 serving[key, url] = {*behind, *_upstreams_with_backend(config, url)}
-            protected = config.route[str(path[1])].upstream_names() if path[0] == "route" else []
+            protected = config.destinations(config.route[str(path[1])]) if path[0] == "route" else []
             yield from ((name, entry.use) for name in sorted(serving[key, url]) if protected != [name])
 
 
@@ -104,7 +104,7 @@ def _login_upstreams(config: Config, entries: Mapping[Path, PluginEntry]) -> Ite
         if (entry.use, url) not in serving:
             urls = [url.rstrip("/") + each for each in _PROVIDER_PATHS] if entry.use == "oidc" else [url]
             serving[entry.use, url] = {name for each in urls for name in _upstreams_behind(config, each)}
-        protected = config.route[str(path[1])].upstream_names() if path[0] == "route" else []
+        protected = config.destinations(config.route[str(path[1])]) if path[0] == "route" else []
         for name in sorted(serving[entry.use, url]):
             # If the application issues its own identities, its token gains nothing.
             if protected != [name]:
@@ -124,12 +124,12 @@ def _upstreams_behind(config: Config, url: str) -> Iterator[str]:
         # A catch-all also matches the names of outside providers, so it counts only at Accord's address.
         patterns = [*patterns_that_cover(host), *([_ANY_HOST] if is_own else [])]
         for route in _matching_routes(config, name, patterns, parts.path or "/"):
-            yield from route.upstream_names()
+            yield from config.destinations(route)
             if not (route.has_condition or listener.protocol == TCP):
                 break
         else:
             if is_own and (default := listener.upstream or config.implicit_upstream()):
-                yield default
+                yield from config.with_tiers([default])
 
 
 def _matching_routes(config: Config, listener: str, patterns: list[str], path: str) -> Iterator[Route]:
