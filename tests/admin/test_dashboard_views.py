@@ -288,6 +288,14 @@ def test_error_response_of_a_backend_is_not_called_ok(view: View, fake: SampleAd
     assert not re.search(r"\bok\b", view.tab.inner_text("body"))
 
 
+def test_failed_grpc_call_is_not_called_ok(view: View, fake: SampleAdmin) -> None:
+    failed = dashboard_fixture.exchange(1, "/shop.Shop/Buy", 200, "ok") | {"grpc_status": 14}
+    fake.respond("GET /v1/requests", {"requests": [failed], "unreachable": []})
+    view.open("requests")
+
+    view.expect_text("#failed", "gRPC status 14 from the backend")
+
+
 def test_request_list_is_filtered_by_the_api(view: View, fake: SampleAdmin) -> None:
     view.open("requests")
     view.expect_text("#failed", "/v1/report")

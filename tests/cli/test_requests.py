@@ -8,6 +8,7 @@ import orjson
 import pytest
 
 from lb.admin import api_types as api
+from lb.cli.observe.explain import _format_outcome
 from lb.cli.observe.requests import _format_line, _slow_row
 from lb.model import AccessLog
 from lb.telemetry.access_log_format import make_log_formatter
@@ -25,6 +26,11 @@ def test_slow_names_the_backend_that_took_longest(retry_s: float, blamed: str) -
     tries = [("dead:80", 2.0, "backend_connect_timeout", ""), ("good:80", retry_s, "ok", "")]
 
     assert blamed in _slow_row(logged(tries=tries, backend_key="good:80"))
+
+
+def test_failed_grpc_call_is_not_shown_as_a_success() -> None:
+    assert "200 (gRPC status 14)" in _format_line(logged(grpc_status=14))
+    assert _format_outcome(logged(grpc_status=14)) == "gRPC status 14 from the backend"
 
 
 def test_tail_shows_why_an_attempt_failed() -> None:

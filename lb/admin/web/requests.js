@@ -17,16 +17,17 @@ let filters = ALL_INSTANCES;
 
 // The outcome "ok" means only that the response was sent in full, which would mislead next to an
 // error status. In that case, name the source of the error instead.
-function outcomeOf({ status, outcome, backend, plugin, cache }) {
+function outcomeOf({ status, outcome, backend, plugin, cache, grpc_status: grpcStatus }) {
+  if (outcome === "ok" && grpcStatus) return `gRPC status ${grpcStatus} from the backend`;
   if (outcome !== "ok" || status < 400) return outcome.replaceAll("_", " ");
   if (plugin) return `error from plugin ${plugin}`;
   if (cache === "hit" || cache === "collapsed") return "error from the cache";
   return backend ? "error from the backend" : "error from the route";
 }
 
-function statusClass({ status, outcome }) {
+function statusClass({ status, outcome, grpc_status: grpcStatus }) {
   if (status >= 500) return "bad";
-  return status < 400 && outcome === "ok" ? "good" : "warn";
+  return status < 400 && outcome === "ok" && !grpcStatus ? "good" : "warn";
 }
 
 function phasesOf(timing) {

@@ -169,6 +169,8 @@ def timing_phases(data: api.Request) -> dict[str, float]:
 
 def _format_outcome(data: api.Request) -> str:
     """Return a request's outcome. "ok" means "sent in full", which would mislead next to an error status."""
+    if data["outcome"] == "ok" and "grpc_status" in data:
+        return f"gRPC status {data['grpc_status']} from the backend"
     if data["outcome"] != "ok" or data["status"] < 400:
         return data["outcome"]
     return "error from the backend" if data["backend"] else "error response"
