@@ -16,10 +16,12 @@ from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.middleware import query_flag
 from lb.admin.stats.backend_status import DRAINED, StatusReader, primary_dict
 from lb.admin.stats.recent_stats import TrafficStats
+from lb.admin.stats.served_backends import served_entry
 from lb.cluster.log.status import ClusterStatus
 from lb.config.values.addresses import BadAddressError, parse_backend_address
 from lb.ipc.build_id import BUILD_ID, is_compiled
 from lb.registry.deploys import Deploy
+from lb.registry.place_index import ZONE, Place
 from lb.registry.serialize import to_full_dict
 from lb.registry.state import Registry
 from lb.registry.values import Actor, BackendEntry, ChangeStamp, Source, UpstreamEntry
@@ -114,6 +116,13 @@ def require_upstream(instance: ControllerApi, name: str) -> str:
 
 def upstream_entry(instance: ControllerApi, name: str) -> UpstreamEntry:
     """
+    Like `stored_upstream_entry`, but a backend is draining while its machine or zone is out of service.
+    """
+    return served_entry(instance, name) or stored_upstream_entry(instance, name)
+
+
+def stored_upstream_entry(instance: ControllerApi, name: str) -> UpstreamEntry:
+    """
     Return an upstream's registry entry, or one built from the config if it has none yet.
 
     A caller in a thread may pass an upstream that was just removed. Its entry has no backends.
@@ -202,6 +211,18 @@ def instance_status_dict(instance: ControllerApi, cluster: ClusterStatus) -> api
             if route in instance.config.route
         ],
         "maintenance": _sites_in_maintenance(instance),
+        "out_of_service": [_place_dict(*each) for each in instance.store.registry.places.items()],
+    }
+
+
+def _place_dict(key: str, row: Place) -> api.DrainedPlace:
+    return {
+        "kind": "zone" if key.startswith(ZONE) else "machine",
+        "name": key.partition(" ")[2],
+        "networks": list(row.networks),
+        "until": row.until,
+        "paused": row.is_paused,
+        "changed": to_full_dict(row.changed),
     }
 
 
@@ -274,6 +295,7 @@ def backend_dict(
     reading = stats.figures.totals
     problem = stats.problem_backends().get((upstream, backend.key), "")
     statuses = StatusReader(instance, upstream)  # Read once, so that the backend and its endpoints agree.
+    backend = statuses.as_served(backend)
     labels = {"upstream": upstream, "backend": backend.key}
     in_flight = int(reading.total("lb_backend_requests_in_flight", **labels))
     is_idle = not in_flight and stats.covers(len(instance.store.registry.members))
@@ -285,6 +307,11 @@ def backend_dict(
         "state": backend.state.value,
         "until": backend.until,
         "temporary": list(backend.revert_to),
+        "ends": backend.ends,
+        "set_by": {
+            name: to_full_dict(statuses.change_of(backend, name)) for name in backend.exceptional_fields
+        },
+        "out_of_service": statuses.place_of(backend) or None,
         "backup": backend.backup,
         "ttl": backend.ttl,
         "suspect": backend.suspect,

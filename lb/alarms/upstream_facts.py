@@ -67,7 +67,7 @@ def is_out_of_service(registry: Registry, subject: str) -> bool:
     upstream, _, key = subject.partition("/")
     entry = registry.upstreams.get(upstream)
     backend = entry.backends.get(key) if entry else None
-    return backend is None or not backend.is_active or not backend.weight
+    return backend is None or not registry.out_of_service.is_in_service(backend)
 
 
 def read_checks(instance: ControllerApi, upstream: str) -> Checks:

@@ -71,6 +71,7 @@ class Baseline:
             maintenance=registry.maintenance,
             deploys=registry.deploys,
             primaries=registry.primaries,
+            places=registry.places,
             feature_level=registry.feature_level,
         )
         return cls(member, public, records, inheriting_routes(config), tuple(differing))

@@ -12,6 +12,7 @@ Suggested reading order:
 - `upstream_edit`, `state_machine`: apply one command.
 - `timed_changes`: temporary backend overrides.
 - `table`: replicated tables, such as `splits`, `client_blocks` and `purges`.
+- `places`, `place_index`: the machines and zones that are out of service.
 - `hosts`, `host_commands`, `host_backends`: runtime host names.
 - `members`, `locks`, `rollouts`: cluster membership, distributed locks and config rollouts.
 - `restore`, `pending_restore`, `revision_bump`: recovery from an older state.

@@ -38,19 +38,27 @@ def describe_author(stamp: ChangeStamp) -> str:
     return f"by {who}{via} at {format_time(int(stamp.at))}{note}"
 
 
+def _describe_ends(entry: BackendEntry) -> str:
+    if entry.until is None:
+        return "no longer has a temporary change"
+    ends = entry.ends if entry.other_ends else {"change": entry.until}
+    parts = (f"its temporary {name} until {format_time(int(end))}" for name, end in ends.items())
+    return f"now keeps {' and '.join(parts)}"
+
+
 def describe_backend_fields(entry: BackendEntry, names: Sequence[str]) -> str:
     """Describe the new values of a backend's changed fields, for example `now has weight 3`."""
     if names == ("suspect",):
         return "is suspect (kept after a mass expiry)" if entry.suspect else "is no longer suspect"
-    if names == ("until",):
-        if entry.until is None:
-            return "no longer has a temporary change"
-        return f"now keeps its temporary change until {format_time(int(entry.until))}"
-    values = {name: getattr(entry, name) for name in names}
+    changed = [name for name in names if name not in ("until", "other_ends")]
+    if not changed:
+        return _describe_ends(entry)
+    values = {name: getattr(entry, name) for name in changed}
     if "labels" in values:
         values["labels"] = " ".join(f"{label}={text}" for label, text in entry.labels.items()) or "none"
-    if "until" in values:
-        values["until"] = "further notice" if entry.until is None else format_time(int(entry.until))
+    if len(changed) < len(names):
+        end = max((end for name, end in entry.ends.items() if name in changed), default=None)
+        values["until"] = "further notice" if end is None else format_time(int(end))
     return "now has " + ", ".join(
         f"no {name}" if value is None else f"{name} {value}" for name, value in values.items()
     )

@@ -1,19 +1,46 @@
 """
-Drains or enables backends of several upstreams with the ordinary commands for one upstream.
+What the drain of a machine or a zone does to the backends of one upstream.
 
-No command spans upstreams, so the caller tries all of them first, and undoes them if one loses a race.
+It must pass the same guards as a drain of each backend. Below the feature level of `places`, it is one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import fields, replace
+from itertools import batched
 
 from lb.model import State
-from lb.registry.commands import BackendCommand, BackendFields, PatchBackend, PatchUpstream
-from lb.registry.deploy_changes import is_replaced, new_backends
+from lb.registry.commands import (
+    BackendCommand,
+    BackendFields,
+    PatchBackend,
+    PatchUpstream,
+    Refusal,
+    RefusalError,
+)
+from lb.registry.deploy_changes import is_replaced
+from lb.registry.ownership import check_can_roll_back
 from lb.registry.state import Registry
+from lb.registry.upstream_edit import UpstreamEdit, check_active_min
+from lb.registry.validate import EDITS_MAX
 from lb.registry.values import BackendEntry
+
+
+def refusal_of_drain(
+    registry: Registry, upstream: str, keys: Iterable[str], active_min: float
+) -> Refusal | None:
+    """Return the refusal that a drain of all of these backends would get, if any."""
+    edit = UpstreamEdit(upstream, registry.upstreams[upstream], registry.lease_generation)
+    for key in keys:
+        edit.put(key, replace(edit.before.backends[key].with_overrides({}, {}), state=State.DRAINING))
+    try:
+        check_can_roll_back(registry, edit)
+        for part in edit.by_host():
+            check_active_min(part, active_min, registry.out_of_service)
+    except RefusalError as error:
+        return error.refusal
+    return None
 
 
 def stays_retired(registry: Registry, upstream: str, backend: BackendEntry) -> bool:
@@ -31,7 +58,7 @@ def stays_retired(registry: Registry, upstream: str, backend: BackendEntry) -> b
         return False
     # A deploy does not record an old backend that an operator has drained while it was running.
     is_older = backend.revision < deploy.changed.revision
-    return is_older and backend not in new_backends(registry.upstreams[upstream], deploy)
+    return is_older and not deploy.settings.select([backend])
 
 
 def changeable_backends(registry: Registry, upstream: str, keys: Iterable[str]) -> list[BackendEntry]:
@@ -41,29 +68,14 @@ def changeable_backends(registry: Registry, upstream: str, keys: Iterable[str]) 
     return [each for each in found if each and not stays_retired(registry, upstream, each)]
 
 
-def with_state(template: PatchUpstream, backends: Iterable[BackendEntry], state: State) -> PatchUpstream:
-    """Return the command that gives the backends `state`, so that the safeguards judge them together."""
-    return replace(template, edits=tuple((each.key, BackendFields(state=state)) for each in backends))
-
-
-def as_timed(command: PatchUpstream, duration_s: float) -> list[PatchBackend]:
-    """Return a command for each backend of `command`, because only those commands can have a duration."""
-    common = {each.name: getattr(command, each.name) for each in fields(BackendCommand)}
-    return [
-        PatchBackend(key=key, fields=edit, duration_s=duration_s, **common)
-        for key, edit in command.edits
-        if edit is not None
-    ]
-
-
-def undo_commands(template: PatchUpstream, before: list[BackendEntry]) -> list[BackendCommand]:
-    """Return the commands that bring back the states in `before`, with the rest of any timed change."""
-    forced = replace(template, force=True)
-    lasting = tuple(
-        (each.key, BackendFields(state=State(each.revert_to.get("state", each.state)))) for each in before
-    )
-    commands: list[BackendCommand] = [replace(forced, edits=lasting)]
-    for each in before:
-        if "state" in each.revert_to and each.until is not None and each.until > template.at:
-            commands += as_timed(with_state(forced, [each], each.state), each.until - template.at)
-    return commands
+def state_commands(
+    template: PatchUpstream, keys: Iterable[str], state: State, duration_s: float | None
+) -> Iterator[BackendCommand]:
+    """Yield the commands that give backends a state. Only a command for one backend can have a duration."""
+    edit = BackendFields(state=state)
+    if duration_s is None:
+        for batch in batched(keys, EDITS_MAX, strict=False):
+            yield replace(template, edits=tuple((key, edit) for key in batch))
+    else:
+        common = {each.name: getattr(template, each.name) for each in fields(BackendCommand)}
+        yield from (PatchBackend(key=key, fields=edit, duration_s=duration_s, **common) for key in keys)

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 
+from lb.registry.place_index import PlaceIndex
 from lb.registry.values import BackendEntry, ExpiryRecord, UpstreamEntry
 from lb.support.fast_dataclass import dataclass
 
@@ -34,7 +35,11 @@ class ExpiryDecision:
 
 
 def decide_expiry(
-    upstream: UpstreamEntry, due: Iterable[tuple[str, int]], at: float, witnessed: Collection[str] = ()
+    upstream: UpstreamEntry,
+    due: Iterable[tuple[str, int]],
+    at: float,
+    witnessed: Collection[str],
+    places: PlaceIndex,
 ) -> ExpiryDecision:
     """
     Decide what happens to the overdue leases of one upstream.
@@ -44,6 +49,7 @@ def decide_expiry(
         due: (backend key, lease generation) pairs. Leases that were since restarted are skipped.
         at: The wall-clock time of the command, in seconds.
         witnessed: Keys of backends that stayed silent while others kept renewing.
+        places: The machines and zones whose backends do not count as active.
     """
     lapsed = dict(_still_leased(upstream, due))
     past = tuple(record for record in upstream.expired if abs(at - record.at) < record.ttl)
@@ -60,8 +66,8 @@ def decide_expiry(
         expiring = before[: max(0, max(1, share) - recent_count)]
         waiting = tuple(key for key in lapsed if key not in expiring)
         lapsed = {key: lapsed[key] for key in expiring}
-    retained = tuple(key for key, entry in lapsed.items() if entry.is_active)
-    if not retained or _has_other_active(upstream, lapsed):
+    retained = tuple(key for key, entry in lapsed.items() if places.is_in_service(entry))
+    if not retained or _has_other_active(upstream, lapsed, places):
         retained = ()
     removed = tuple(key for key in lapsed if key not in retained)
     ttls = Counter(lapsed[key].ttl for key in removed)
@@ -79,8 +85,8 @@ def _still_leased(
             yield key, entry
 
 
-def _has_other_active(upstream: UpstreamEntry, lapsed: dict[str, BackendEntry]) -> bool:
-    return any(entry.is_active and key not in lapsed for key, entry in upstream.backends.items())
+def _has_other_active(upstream: UpstreamEntry, lapsed: dict[str, BackendEntry], places: PlaceIndex) -> bool:
+    return any(places.is_in_service(entry) and key not in lapsed for key, entry in upstream.backends.items())
 
 
 def _compact_history(expired: tuple[ExpiryRecord, ...]) -> tuple[ExpiryRecord, ...]:

@@ -12,6 +12,8 @@ from lb.registry.deploys import DEPLOYS, Deploy
 from lb.registry.hosts import HostTable
 from lb.registry.idempotency import IdempotencyCache
 from lb.registry.maintenance import MAINTENANCE, Maintenance
+from lb.registry.place_index import Place, PlaceIndex, index_of
+from lb.registry.places import PLACES
 from lb.registry.primaries import PRIMARIES, Primary
 from lb.registry.purges import PURGES, Purge
 from lb.registry.serialize import from_dict, to_dict
@@ -32,7 +34,7 @@ from lb.registry.values import (
 from lb.support.fast_dataclass import dataclass, replace
 from lb.support.json_types import JsonDict
 
-TABLES: tuple[Table[Any], ...] = (SPLITS, BLOCKS, MAINTENANCE, DEPLOYS, PURGES, PRIMARIES)
+TABLES: tuple[Table[Any], ...] = (SPLITS, BLOCKS, MAINTENANCE, DEPLOYS, PURGES, PRIMARIES, PLACES)
 RESTORED_TABLES = tuple(table for table in TABLES if not table.is_history)
 CHUNK_DEPTH = 4  # Nesting depth at which one chunk is a single backend of an upstream.
 
@@ -78,6 +80,12 @@ class Registry:
     deploys: Mapping[str, Deploy] = field(default_factory=dict)  # By upstream.
     purges: Annotated[Mapping[str, Purge], "key"] = field(default_factory=dict)
     primaries: Mapping[str, Primary] = field(default_factory=dict)  # By upstream.
+    places: Mapping[str, Place] = field(default_factory=dict)  # By "machine ADDRESS" or "zone NAME".
+
+    @property
+    def out_of_service(self) -> PlaceIndex:
+        """The index of `places`."""
+        return index_of(self.places)
 
     def applied_list(self, upstream: str) -> AppliedConfig | None:
         """Return the cluster's list of an upstream, or None if no config has listed its backends."""

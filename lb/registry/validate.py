@@ -112,7 +112,7 @@ def _check_override(entry: BackendEntry) -> None:
     previous, until = entry.revert_to, entry.until
     valid = (
         (type(until) in (int, float) or (until is None and not previous))
-        and set(previous) <= {*OVERRIDE_FIELDS}
+        and set(entry.other_ends) <= set(previous) <= {*OVERRIDE_FIELDS}
         and previous.get("state", State.ACTIVE) in {*State}
         and type(previous.get("backup", False)) is bool
     )
@@ -254,15 +254,19 @@ def _check_fields(fields: BackendFields) -> None:
         _check_labels(fields.labels)
 
 
-def _check_temporary_patch(command: PatchBackend) -> None:
-    duration, fields = command.duration_s, command.fields
+def check_duration(duration: float | None) -> None:
+    """Validate the seconds for which a change lasts. None stands for a permanent change."""
     if duration is None:
         return
     if type(duration) not in (int, float) or not OVERRIDE_MIN_S <= duration <= OVERRIDE_MAX_S:
         raise InvalidCommandError(
             f"a temporary change must last from {OVERRIDE_MIN_S} s to {OVERRIDE_MAX_S // 86400} days"
         )
-    if not set(to_dict(fields)) <= {*OVERRIDE_FIELDS}:
+
+
+def _check_temporary_patch(command: PatchBackend) -> None:
+    check_duration(command.duration_s)
+    if command.duration_s is not None and not set(to_dict(command.fields)) <= {*OVERRIDE_FIELDS}:
         raise InvalidCommandError("only state, weight and backup can be changed temporarily")
 
 

@@ -73,6 +73,8 @@ def backend(key: str, address: str, requests_per_s: float, **more: Any) -> JsonD
         "state": "active",
         "until": None,
         "temporary": [],
+        "ends": {},
+        "out_of_service": None,
         "backup": False,
         "source": "file",
         "ttl": None,
@@ -300,6 +302,7 @@ def standing() -> JsonDict:
         ],
         "forced": [],
         "maintenance": [],
+        "out_of_service": [],
         "certificates": certificates(),
     }
 

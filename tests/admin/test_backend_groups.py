@@ -1,83 +1,144 @@
-"""`PATCH /v1/backends` with names for several machines, scoped tokens and concurrent changes."""
+"""`PATCH /v1/backends` with dry runs, older members, scoped tokens and concurrent changes."""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Awaitable, Callable
+
 import pytest
 
-from admin.test_sites import configure
+from admin.test_sites import configure, run
 from harness.admin_api import AdminHarness
-from lb.cluster.log.registry_store import NoQuorum
+from lb.admin.views import upstream_entry
+from lb.cluster.log.registry_store import NoQuorum, RefusedError
 from lb.registry.commands import Command, Reply
+from lb.registry.places import SetPlace
 from registry.harness import first_file, patch
 from registry.test_deploys import DRAINED
 
 pytestmark = pytest.mark.core
 
 DRAIN = {"machine": "10.0.0.1", "state": "draining"}
+ENABLE = DRAIN | {"state": "active"}
 
 
 @pytest.fixture
 def estate(admin_api: AdminHarness) -> AdminHarness:
+    tables = "".join(
+        f'upstream.{name}.backends = ["10.0.0.1:80", "10.0.0.2:80"]\n' for name in ("one", "two")
+    )
+    configure(admin_api, 'listener.web = { address = "127.0.0.1:8080", upstream = "one" }\n' + tables)
     for name in ("one", "two"):
         admin_api.propose(first_file("10.0.0.1:80", "10.0.0.2:80", upstream=name))
     return admin_api
 
 
-def drained(admin_api: AdminHarness) -> list[tuple[str, str]]:
-    upstreams = admin_api.instance.store.registry.upstreams
-    return [
-        (name, key)
-        for name in upstreams
-        for key, each in upstreams[name].backends.items()
-        if not each.is_active
-    ]
+def drained(admin_api: AdminHarness) -> list[str]:
+    return list(admin_api.instance.store.registry.places)
 
 
-@pytest.mark.parametrize("query", ["", "?for=1h"])
-def test_a_change_that_loses_a_race_is_undone(
-    estate: AdminHarness, monkeypatch: pytest.MonkeyPatch, query: str
+def intercept(
+    estate: AdminHarness, monkeypatch: pytest.MonkeyPatch, before: Callable[..., Awaitable[None]]
 ) -> None:
-    store = estate.instance.memory_store
-    propose = store.propose
+    """Call `before` with each proposed command, and with the function that commits one."""
+    propose = estate.instance.memory_store.propose
 
-    async def drain_the_other_machine_first(command: Command) -> Reply:
-        await propose(patch("10.0.0.2:80", DRAINED, upstream="two"))
+    async def intercepted(command: Command) -> Reply:
+        await before(command, propose)
         return await propose(command)
 
-    monkeypatch.setattr(store, "propose", drain_the_other_machine_first)
-
-    assert estate.ask("PATCH", "/v1/backends" + query, DRAIN).code == "would-empty"
-    assert drained(estate) == [("two", "10.0.0.2:80")]
+    monkeypatch.setattr(estate.instance.memory_store, "propose", intercepted)
 
 
-def test_a_change_that_stops_halfway_says_so(estate: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = estate.instance.memory_store
-    propose = store.propose
+def test_a_drain_that_loses_a_race_is_checked_again(
+    estate: AdminHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    intercept(estate, monkeypatch, lambda _, propose: propose(patch("10.0.0.2:80", DRAINED, upstream="two")))
 
-    async def lose_the_quorum(command: Command) -> Reply:
-        if command.upstream == "two":
+    assert (estate.ask("PATCH", "/v1/backends", DRAIN).code, drained(estate)) == ("would-empty", [])
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_an_older_member_gets_a_drain_of_each_backend(
+    estate: AdminHarness, monkeypatch: pytest.MonkeyPatch, has_quorum: bool
+) -> None:
+    async def refuse(command: Command, _: object) -> None:
+        if isinstance(command, SetPlace):
+            raise RefusedError("needs-upgrade", "some members do not support this kind of change yet")
+        if command.upstream == "two" and not has_quorum:
             raise NoQuorum("there is no quorum")
-        return await propose(command)
 
-    monkeypatch.setattr(store, "propose", lose_the_quorum)
+    intercept(estate, monkeypatch, refuse)
 
-    assert estate.ask("PATCH", "/v1/backends", DRAIN).code == "unknown-outcome"
+    response = estate.ask("PATCH", "/v1/backends", DRAIN)
+
+    if not has_quorum:
+        assert response.code == "unknown-outcome"
+        return
+    assert "a member runs an older version" in response.plain["warnings"][0]
+    assert [each["state"] for each in response.plain["backends"]] == ["draining"] * 2
+    assert estate.ask("PATCH", "/v1/backends", ENABLE).code == "conflict"
+    enabled = estate.ask("PATCH", "/v1/backends?force=true", ENABLE)
+    assert [each["state"] for each in enabled.plain["backends"]] == ["active"] * 2
 
 
-@pytest.mark.parametrize("machine", ["10.0.0.1", "all.example"])
-def test_an_inexact_drain_needs_force(
-    estate: AdminHarness, monkeypatch: pytest.MonkeyPatch, machine: str
-) -> None:
-    """The name has two machines, and cannot be resolved as the name of one."""
-    estate.propose(first_file("all.example:81", "10.0.0.3:81", upstream="pool"))
-    monkeypatch.setattr(
-        estate.instance, "resolved", lambda: {"all.example:81": ("10.0.0.1:81", "10.0.0.2:81")}
-    )
-    body = DRAIN | {"machine": machine}
+def test_a_name_that_does_not_resolve_needs_force(estate: AdminHarness) -> None:
+    estate.propose(first_file("web.example:81", "10.0.0.3:81", upstream="pool"))
+    body = DRAIN | {"machine": "web.example"}
 
     assert (estate.ask("PATCH", "/v1/backends", body).code, drained(estate)) == ("conflict", [])
     assert estate.ask("PATCH", "/v1/backends?force=true", body).status == 200
-    assert ("pool", "all.example:81") in drained(estate)
+    assert drained(estate) == ["machine web.example"]
+
+
+def test_a_dry_run_reports_the_result_and_changes_nothing(estate: AdminHarness) -> None:
+    revision = estate.instance.store.registry.revision
+
+    of_machine = run(estate, "backend", "drain", "--machine", "10.0.0.1", "--dry-run")
+    of_backend = run(estate, "backend", "drain", "one", "10.0.0.1:80", "--dry-run")
+
+    assert of_machine.output.count("draining") == 2
+    assert "dry run: would drain 2 backends of machine 10.0.0.1" in of_machine.output
+    assert "dry run: would drain 10.0.0.1:80" in of_backend.output
+    assert estate.instance.store.registry.revision == revision
+    estate.ask("PATCH", "/v1/backends", DRAIN)
+    assert (
+        estate.ask("PATCH", "/v1/backends?dry_run=true", DRAIN | {"machine": "10.0.0.2"}).code
+        == "would-empty"
+    )
+    assert (
+        "would enable 2 backends"
+        in run(estate, "backend", "enable", "--machine=10.0.0.1", "--dry-run").output
+    )
+    assert drained(estate) == ["machine 10.0.0.1"]
+
+
+def test_each_reason_is_shown_and_ends_by_itself(estate: AdminHarness) -> None:
+    run(estate, "backend", "drain", "one", "10.0.0.1:80", "--note", "corrupts orders")
+    run(estate, "backend", "set", "one", "10.0.0.1:80", "--weight=3", "--for=1h", "--note", "more load")
+    run(estate, "backend", "drain", "--machine", "10.0.0.1", "--note", "kernel patch")
+
+    status = run(estate, "status").output
+    added = run(estate, "backend", "add", "two", "10.0.0.1:81").output
+    other = estate.get("/v1/upstreams/two/backends/10.0.0.1:81").plain
+    enabled = run(estate, "backend", "enable", "--machine", "10.0.0.1").output
+
+    assert re.search(r"machine 10.0.0.1 is out of service for .*: kernel patch\); to return it", status)
+    assert re.search(r"weight 3 until .*: more load\); drain.*: corrupts orders\)", status)
+    assert "no requests until `lb backend enable --machine 10.0.0.1`" in added
+    assert (other["state"], other["out_of_service"]) == ("draining", "machine 10.0.0.1")
+    assert other["reason"].endswith("machine 10.0.0.1 is out of service: kernel patch")
+    assert "stay drained for another reason: one 10.0.0.1:80 (corrupts orders)" in enabled
+
+
+def test_reading_an_upstream_again_does_not_examine_its_backends(
+    estate: AdminHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resolved: dict[str, tuple[str, ...]] = {}
+    monkeypatch.setattr(estate.instance, "resolved", lambda: resolved)
+    estate.ask("PATCH", "/v1/backends", DRAIN)
+
+    assert upstream_entry(estate.instance, "one") is upstream_entry(estate.instance, "one")
 
 
 @pytest.mark.parametrize("role", ["register", "deploy"])

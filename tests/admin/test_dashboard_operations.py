@@ -201,19 +201,25 @@ def test_end_of_a_temporary_weight_is_not_shown_as_the_end_of_a_drain(view: View
     assert listed.count("until") == 1
 
 
-def test_timed_drain_becomes_permanent_together_with_a_new_weight(view: View, stage: Stage) -> None:
+@pytest.mark.parametrize("duration", ["until changed", "for 1 day"])
+def test_a_new_weight_leaves_the_end_and_the_note_of_a_drain(view: View, stage: Stage, duration: str) -> None:
     stage.change("lasting", "for=10m&note=disk", state="draining")
+    end = stage.backend("lasting")["until"]
     view.open("upstreams/lasting")
     view.click("Edit x")
     field(view, "Weight").fill("7")
-    field(view, "Duration").select_option(label="until changed")
+    field(view, "Duration").select_option(label=duration)
+    field(view, "Note").fill("more load")
 
     view.click("Save")
 
     view.expect_text("#notes", "x: weight 7")
-    now = stage.backend("lasting")
-    assert (now["weight"], now["state"], now["until"]) == (7, "draining", None)
     view.expect_text(row(view), re.compile(r"drain(ed|ing): disk\s*7"))
+    ends = stage.backend("lasting")["ends"]
+    assert (ends["state"], "weight" in ends) == (end, duration == "for 1 day")
+    undo(view)
+    now = stage.backend("lasting")
+    assert (now["weight"], now["state"], now["ends"]) == (1, "draining", {"state": end})
 
 
 @pytest.mark.parametrize(

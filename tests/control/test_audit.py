@@ -59,6 +59,7 @@ from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
 from lb.registry.maintenance import SetMaintenance
 from lb.registry.members import encode_member_context
 from lb.registry.migration import MigrateRegistry
+from lb.registry.places import ExpirePlace, SetPlace
 from lb.registry.primaries import ForgetPrimary, OpenPrimary, SetPrimary
 from lb.registry.purges import PurgeCache
 from lb.registry.revision_bump import BumpRevision
@@ -146,6 +147,11 @@ def _without_backends(log: Log) -> dict[str, str]:
         SetMaintenance(site="shop", enabled=True, allow=("::1",), by=OPS, at=AT)
     )
     assert "site shop is in maintenance mode, except for ::1" in lines["set-maintenance"]
+    zone = SetPlace(key="zone a", is_out=True, networks=("::2",), duration_s=60.0, by=OPS, at=AT)
+    lines["set-place"] = log.write(zone)
+    assert "zone a is out of service until" in lines["set-place"]
+    lines["expire-place"] = log.write(ExpirePlace(key="zone a", until=AT + 60, by=OPS, at=AT))
+    assert "zone a is in service" in lines["expire-place"]
     lines["set-primary"] = log.write(SetPrimary(upstream="db", endpoint="10.0.0.6:5432", by=OPS, at=AT))
     assert "db: the primary is 10.0.0.6:5432" in lines["set-primary"]
     epoch = log.machine.registry.primaries["db"].epoch

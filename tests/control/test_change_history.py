@@ -34,6 +34,7 @@ from lb.registry.commands import (
     RemoveBackend,
 )
 from lb.registry.maintenance import SetMaintenance
+from lb.registry.places import SetPlace
 from lb.registry.splits import SetSplits
 from lb.registry.state_machine import apply
 from lb.registry.values import Actor, ChangeStamp, FileBackend, Rollout, RolloutState, UpstreamEntry
@@ -152,9 +153,18 @@ DRAIN = {"state": State.DRAINING}
 @pytest.mark.parametrize(
     ("first", "second", "undo"),
     [
-        (patch(600, **DRAIN), patch(state=State.ACTIVE), [f"{PATH}?for=500s", {"state": "draining"}]),
-        (patch(600, **DRAIN), patch(7200, **DRAIN), [f"{PATH}?for=500s", {"state": "draining"}]),
+        (
+            patch(600, **DRAIN),
+            patch(state=State.ACTIVE),
+            [f"{PATH}?for=500s&note=new+kernel", {"state": "draining"}],
+        ),
+        (
+            patch(600, **DRAIN),
+            patch(7200, **DRAIN),
+            [f"{PATH}?for=500s&note=new+kernel", {"state": "draining"}],
+        ),
         (patch(600, **DRAIN), patch(weight=9), [PATH, {"weight": 3}]),
+        (patch(600, **DRAIN), patch(86_400, weight=9), [PATH, {"weight": 3}]),
         (patch(weight=4), patch(600, **DRAIN), [PATH, {"state": "active"}]),
         (patch(labels={"a": "1"}), patch(labels={"b": "2"}), [PATH, {"labels": {"a": "1", "b": None}}]),
         (patch(60, **DRAIN), patch(state=State.ACTIVE), None),  # The drain would be over by now.
@@ -170,6 +180,40 @@ def test_undo_keeps_a_temporary_change_temporary(
     group.now += 100
 
     assert group.changes()[-1]["undo"] == (undo and ["PATCH", *undo])
+
+
+def test_undo_restores_the_end_and_the_note_of_its_own_field(group: RegistryWithHistory) -> None:
+    drain = replace(patch(600, **DRAIN), by=Actor(note="bad disk"))
+    for each in (add(), drain, patch(86_400, weight=9), patch(state=State.ACTIVE)):
+        group.do(each)
+
+    assert group.changes()[-1]["undo"] == ["PATCH", f"{PATH}?for=600s&note=bad+disk", {"state": "draining"}]
+
+
+def place(seconds: float | None = None, *, is_out: bool = True, name: str = "a") -> SetPlace:
+    return SetPlace(key=f"zone {name}", is_out=is_out, duration_s=seconds, by=Actor(note="power"), at=AT)
+
+
+@pytest.mark.parametrize(
+    ("commands", "query", "state"),
+    [
+        ([place()], "", "active"),
+        ([place(), place(is_out=False)], "?note=power", "draining"),
+        ([place(600), place(is_out=False)], "?for=600s&note=power", "draining"),
+        ([place(), place(600, is_out=False), place()], "?for=600s&note=power", "active"),
+        ([place(600), place()], None, None),  # The zone would stay out afterwards.
+    ],
+)
+def test_undo_of_a_zone(
+    group: RegistryWithHistory, commands: list[Command], query: str | None, state: str | None
+) -> None:
+    for each in (*commands, place(name="other")):
+        group.do(each)
+
+    *earlier, last, _ = (each["undo"] for each in group.changes())
+
+    assert last == (state and ["PATCH", f"/v1/backends{query}", {"zone": "a", "state": state}])
+    assert not any(earlier)
 
 
 def test_undo_outlasts_a_change_of_another_field(group: RegistryWithHistory) -> None:

@@ -50,6 +50,7 @@ from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
 from lb.registry.maintenance import SetMaintenance
 from lb.registry.members import apply_member_change, encode_member_context
 from lb.registry.migration import MigrateRegistry
+from lb.registry.places import ExpirePlace, SetPlace
 from lb.registry.primaries import ForgetPrimary, OpenPrimary, SetPrimary
 from lb.registry.purges import PurgeCache
 from lb.registry.revision_bump import BumpRevision
@@ -157,6 +158,18 @@ def _write_tables(log: _Log) -> None:
     log.commit(SetSplits(splits=(("r", (("app", 1.0),)),), **ABOUT))
     log.commit(BlockClient(client="203.0.113.7", duration_s=7_200.0, **ABOUT))
     log.commit(SetMaintenance(site="s", enabled=True, allow=("10.0.0.0/8",), **ABOUT))
+    place = SetPlace(
+        key="zone a",
+        is_out=True,
+        networks=("192.0.2.0/24",),
+        names=("a.test:80",),
+        duration_s=60.0,
+        checked_at=log.registry.revision,
+        checked={"app": 1},
+        **ABOUT,
+    )
+    log.commit(place)
+    log.attempt(ExpirePlace(key="zone a", until=place.at + 60, **ABOUT))
     log.commit(PurgeCache(tags=("a",), host=SHOP, path="/", route="r", **ABOUT))
     log.commit(SetPrimary(endpoint=A, epoch=0, **BASE))
     log.attempt(

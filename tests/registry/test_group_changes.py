@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from lb.model import State
 from lb.registry.commands import PatchUpstream, RefusalCode
-from lb.registry.group_changes import changeable_backends, undo_commands, with_state
+from lb.registry.group_changes import changeable_backends, refusal_of_drain, state_commands
 from lb.registry.state import Registry
-from registry.harness import BASE, A, B, C, app, apply_accepted, patch, refusal_code, with_backends
+from lb.registry.validate import EDITS_MAX
+from registry.harness import BASE, A, B, C, app, apply_accepted, patch, with_backends
 from registry.test_deploys import DRAINED, TO_SUCCESS, advance, start
 
 TEMPLATE = PatchUpstream(edits=(), **BASE)
@@ -28,18 +29,16 @@ def test_an_old_backend_that_was_drained_during_a_deploy_stays_drained() -> None
 
 def test_a_group_cannot_take_all_old_backends_from_a_running_deploy() -> None:
     running = apply_accepted(with_backends(A, B), start(C))
-    command = with_state(TEMPLATE, changeable_backends(running, "app", [A, B]), State.DRAINING)
 
-    assert refusal_code(running, command) is RefusalCode.WOULD_EMPTY
+    assert refusal_of_drain(running, "app", [A], 0.0) is None
+    assert refusal_of_drain(running, "app", [A, B], 0.0).code is RefusalCode.WOULD_EMPTY
 
 
-def test_an_undo_restores_lasting_and_timed_states() -> None:
-    before = apply_accepted(with_backends(A, B, C), patch(A, DRAINED, duration_s=60.0))
-    backends = changeable_backends(before, "app", [A, B])
-    drained = apply_accepted(before, with_state(TEMPLATE, backends, State.DRAINING))
+def test_a_group_may_have_more_backends_than_one_command() -> None:
+    keys = [f"10.9.0.1:{port}" for port in range(1, EDITS_MAX + 2)]
+    registry = with_backends(A, *keys)
 
-    after = apply_accepted(drained, *undo_commands(TEMPLATE, backends))
+    after = apply_accepted(registry, *state_commands(TEMPLATE, keys, State.DRAINING, None))
 
-    for old in backends:
-        new = app(after).backends[old.key]
-        assert (new.state, new.until, new.revert_to) == (old.state, old.until, old.revert_to)
+    assert refusal_of_drain(registry, "app", keys, 0.0) is None
+    assert [key for key, each in app(after).backends.items() if each.is_active] == [A]

@@ -36,6 +36,7 @@ from lb.registry.host_commands import PutHosts, RemoveHosts, RetryHosts
 from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
 from lb.registry.maintenance import SetMaintenance
 from lb.registry.members import apply_member_change, encode_member_context
+from lb.registry.places import ExpirePlace, SetPlace
 from lb.registry.primaries import ForgetPrimary, OpenPrimary, SetPrimary
 from lb.registry.purges import PurgeCache
 from lb.registry.rollouts import EndRollout, ExpireRollout, ProposeRollout, VoteOnRollout
@@ -150,6 +151,18 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         wait=st.sampled_from([0, 5.0]),
         **ABOUT_NONE,
     ),
+    st.builds(
+        SetPlace,
+        key=st.sampled_from(["machine a", "zone z", "junk"]),
+        is_out=st.booleans(),
+        networks=st.sampled_from([(), ("10.0.0.0/8",), ("junk",)]),
+        names=st.lists(KEYS, max_size=2).map(tuple),
+        duration_s=st.none() | st.just(5.0),
+        checked_at=st.none() | st.integers(0, 9),
+        checked=st.just({"app": 1}),
+        **ABOUT_NONE,
+    ),
+    st.builds(ExpirePlace, key=st.just("zone z"), until=st.just(5.0), **ABOUT_NONE),
     st.builds(
         SetSplits,
         splits=st.lists(

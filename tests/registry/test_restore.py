@@ -36,6 +36,7 @@ from lb.registry.locks import AcquireLock
 from lb.registry.maintenance import SetMaintenance
 from lb.registry.members import apply_member_change, encode_member_context
 from lb.registry.migration import MigrateRegistry
+from lb.registry.places import SetPlace
 from lb.registry.primaries import SetPrimary
 from lb.registry.purges import PurgeCache
 from lb.registry.restore import (
@@ -252,6 +253,7 @@ def full() -> Registry:
         SetSplits(splits=(("r", (("app", 1.0),)),), by=BY, at=2_000.0),
         BlockClient(client="203.0.113.7", duration_s=7_200.0, by=BY, at=2_000.0),
         SetMaintenance(site="shop", enabled=True, allow=("10.0.0.0/8",), by=BY, at=2_000.0),
+        SetPlace(key="zone a", is_out=True, networks=("192.0.2.0/24",), by=BY, at=2_000.0),
         SetPrimary(upstream="app", endpoint=A, by=BY, at=2_000.0),
         PurgeCache(tags=("a",), by=BY, at=2_000.0),
         PutHosts(site="s", names=("shop.example.org",), by=BY, at=2_000.0),

@@ -9,9 +9,10 @@ import pytest
 
 from lb.model import State
 from lb.registry.commands import ApplyFile, BackendFields, EndOverrides, PatchBackend, RefusalCode
+from lb.registry.serialize import to_dict
 from lb.registry.state import Registry
-from lb.registry.timed_changes import DUE_MAX, OverrideTimers, iter_overrides
-from lb.registry.values import BackendEntry
+from lb.registry.timed_changes import DUE_MAX, OverrideTimers, fields_ending_at, iter_overrides
+from lb.registry.values import Actor, BackendEntry
 from registry.harness import (
     BASE,
     A,
@@ -62,11 +63,12 @@ class ObservedRegistry:
 
     def say(self, command: PatchBackend, now: float) -> None:
         self.registry, reply = run(self.registry, command)
-        assert reply.backend is not None
-        self.clock.start_timer(command, reply.backend, now)
+        self.clock.note_change(command, reply, now)
 
-    def due(self, now: float) -> bool:
-        return bool(self.clock.expired_overrides(iter_overrides(self.registry), now, wall=AT + now))
+    def due(self, now: float) -> list[str]:
+        """Return the fields that revert at `now`."""
+        expired = self.clock.expired_overrides(iter_overrides(self.registry), now, wall=AT + now)
+        return [name for _, key, until in expired for name in fields_ending_at(of(self.registry, key), until)]
 
 
 @pytest.mark.parametrize("apart", [3_600.0, 0.0, -3_600.0])
@@ -84,8 +86,8 @@ def test_weight_override_from_a_skewed_clock_does_not_shorten_a_drain(apart: flo
     watched.say(patch(A, DRAINING, duration_s=3_600.0), now=0.0)
     watched.say(patch(A, BackendFields(weight=5), duration_s=60.0, at=AT + 9 + apart), now=9.0)
 
-    assert not watched.due(3_599.0)
-    assert watched.due(3_600.0)
+    assert [watched.due(now) for now in (68.0, 69.0, 3_599.0)] == [[], ["weight"], ["weight"]]
+    assert "state" in watched.due(3_600.0)
 
 
 def test_repeated_drain_may_shorten_the_duration() -> None:
@@ -108,14 +110,61 @@ def test_stacked_overrides_restore_the_original_values() -> None:
     assert (after.state, after.weight) == (State.ACTIVE, 1)
 
 
-def test_a_drain_is_not_aborted_by_another_weight() -> None:
+@pytest.mark.parametrize("is_drain_first", [True, False])
+@pytest.mark.parametrize(
+    ("drain_s", "weight_s", "between"), [(60.0, 900.0, (State.ACTIVE, 5)), (900.0, 60.0, (State.DRAINING, 1))]
+)
+def test_each_field_has_its_own_end(
+    drain_s: float, weight_s: float, between: tuple[State, int], is_drain_first: bool
+) -> None:
+    commands = [
+        patch(A, DRAINING, duration_s=drain_s),
+        patch(A, BackendFields(weight=5), duration_s=weight_s),
+    ]
+    registry = apply_accepted(with_backends(A, B), *(commands if is_drain_first else commands[::-1]))
+    first = over(registry, AT + 60)
+    last = of(over(first, AT + 900))
+
+    assert (of(registry).until, of(registry).ends) == (
+        AT + drain_s,
+        {"state": AT + drain_s, "weight": AT + weight_s},
+    )
+    assert (of(first).state, of(first).weight, of(first).until) == (*between, AT + 900)
+    assert (last.state, last.weight, last.until, last.other_ends, last.set_by) == (
+        State.ACTIVE,
+        1,
+        None,
+        {},
+        {},
+    )
+
+
+@pytest.mark.parametrize("drain_s", [None, 900.0])
+def test_each_field_keeps_its_own_note(drain_s: float | None) -> None:
+    def notes(registry: Registry) -> dict[str, str]:
+        return {name: of(registry).change_of(name).by.note for name in of(registry).exceptional_fields}
+
     registry = apply_accepted(
         with_backends(A, B),
+        patch(A, DRAINING, duration_s=drain_s, by=Actor(note="disk")),
+        patch(A, BackendFields(weight=5), duration_s=60.0, by=Actor(note="load")),
+        patch(A, BackendFields(labels={"a": "b"}), by=Actor(note="label")),
+    )
+
+    assert notes(registry) == {"state": "disk", "weight": "load"}
+    assert notes(over(registry, AT + 60)) == notes(apply_accepted(registry, put(A))) == {"state": "disk"}
+    assert notes(apply_accepted(registry, patch(A, DISABLED, by=Actor(note="gone"))))["state"] == "gone"
+
+
+def test_overrides_share_their_end_while_a_member_is_older() -> None:
+    registry = apply_accepted(
+        replace(with_backends(A, B), feature_level=2),
         patch(A, DRAINING, duration_s=3_600.0),
         patch(A, BackendFields(weight=5), duration_s=60.0),
     )
 
     assert intents_due(registry, AT + 60) == ()
+    assert not to_dict(of(registry)).keys() & {"other_ends", "set_by"}
     after = of(over(registry, AT + 3_600))
     assert (after.state, after.weight) == (State.ACTIVE, 1)
 

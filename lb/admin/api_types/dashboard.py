@@ -117,7 +117,7 @@ class BackendRow(BackendSummary, HealthRow, Percentiles):
     A backend and its traffic.
 
     `anomalies` describes, by field, how it differs from the others. `responses` counts its responses
-    by status class, and is empty for a TCP backend. `temporary` names the fields that revert at `until`.
+    by status class, and is empty for a TCP backend. `temporary` names the fields that are in `ends`.
     """
 
     key: str

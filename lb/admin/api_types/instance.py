@@ -154,6 +154,17 @@ class SiteMaintenance(TypedDict):
     changed: ChangeStamp
 
 
+class DrainedPlace(TypedDict):
+    """A machine or a zone that is out of service. If `paused`, it is in service, but only up to `until`."""
+
+    kind: Literal["machine", "zone"]
+    name: str
+    networks: list[str]
+    until: UnixTime | None
+    paused: bool
+    changed: ChangeStamp
+
+
 class WorkerProblems(TypedDict):
     """Recent problems of the workers themselves."""
 
@@ -229,6 +240,7 @@ class InstanceSummary(TypedDict):
     certificates: list[Certificate]
     splits: list[SplitOverride]
     maintenance: list[SiteMaintenance]
+    out_of_service: NotRequired[list[DrainedPlace]]
 
 
 class AddressList(TypedDict):

@@ -96,7 +96,7 @@ class BackendHandlers(WriteHandlers):
                 put = replace(put, idempotency_key=secrets.token_hex(16))  # The lease has just expired.
         return await self._writes.write(request, put)
 
-    @Operation("PATCH", BACKEND, Permission.WRITE, body="BackendSpec", params=f"for {WRITE_PARAMS}")
+    @Operation("PATCH", BACKEND, Permission.WRITE, body="BackendSpec", params=f"for {WRITE_PARAMS} dry_run")
     async def patch_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Update the given fields of a backend."""
         key = self._backend_key_from_path(request)

@@ -130,7 +130,7 @@ PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
         "force_member": (bool, "Remove the member even if the remaining voters would have no quorum."),
         "force_group": (
             bool,
-            "Drain even if too few backends stay active, or if one also has endpoints elsewhere.",
+            "Drain even if too few backends stay active or healthy. Also end backends' own drains.",
         ),
         "force_reset": (bool, "Reset the upstream even if too few backends are active, or none works."),
         "force_restore": (

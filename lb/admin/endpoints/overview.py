@@ -373,6 +373,8 @@ class _UpstreamRowBuilder:
             "state": backend.state.value,
             "until": backend.until,
             "temporary": list(backend.revert_to),
+            "ends": backend.ends,
+            "out_of_service": statuses.place_of(backend) or None,
             "backup": backend.backup,
             "source": backend.source.value,
             "ttl": backend.ttl,

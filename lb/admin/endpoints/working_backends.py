@@ -10,7 +10,9 @@ from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.controller_api import ControllerApi
 from lb.registry.deploy_changes import without_undecided_backends
 from lb.registry.describe import summarize_changes
+from lb.registry.places import PLACES
 from lb.registry.state import Registry
+from lb.support.wall_clock import wall_time
 
 CHECKED_AT_ONCE_MAX: Final = 100  # Upstreams.
 
@@ -24,7 +26,8 @@ async def require_working_backend(instance: ControllerApi, name: str, after: Reg
 def replaced_upstreams(instance: ControllerApi, backup: Registry) -> tuple[list[str], Registry]:
     """Return the configured upstreams whose active backends a restore changes, and roughly its result."""
     before = instance.store.registry
-    after = replace(before, upstreams=without_undecided_backends(backup).upstreams, deploys={})
+    places = PLACES.restore(before.places, backup.places, wall_time())
+    after = replace(before, upstreams=without_undecided_backends(backup).upstreams, deploys={}, places=places)
     names = [
         name
         for name in instance.config.upstream
@@ -56,8 +59,10 @@ async def require_no_outage(instance: ControllerApi, names: list[str], after: Re
 
 
 def _active_addresses(registry: Registry, name: str) -> set[str] | None:
-    entry = registry.upstreams.get(name)
-    return None if entry is None else {each.address for each in entry.backends.values() if each.is_active}
+    entry, places = registry.upstreams.get(name), registry.out_of_service
+    if entry is None:
+        return None
+    return {each.address for each in entry.backends.values() if places.is_in_service(each)}
 
 
 def _no_working_backend(consequence: str, failures: list[str], whose: str) -> ApiProblem:

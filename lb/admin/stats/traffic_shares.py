@@ -26,6 +26,7 @@ from lb.admin.stats.backend_comparison import (
 )
 from lb.admin.stats.backend_status import StatusReader
 from lb.admin.stats.figures import Figures
+from lb.admin.stats.served_backends import served_entry
 from lb.balance import LOAD_BLIND_POLICIES
 from lb.registry.values import BackendEntry, UpstreamEntry
 from lb.support.wall_clock import wall_time
@@ -214,7 +215,7 @@ class ShareReader:
         settings = self._instance.config.upstream.get(upstream)
         if settings is None or settings.primary:
             return None
-        return self._instance.store.registry.upstreams.get(upstream)
+        return served_entry(self._instance, upstream)
 
     def of(self, upstream: str) -> Mapping[str, api.TrafficShare]:
         """Return an upstream's shares by backend key. An upstream with `primary` has none."""

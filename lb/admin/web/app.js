@@ -12,6 +12,7 @@ import { placeHosts } from "./hosts.js";
 import { drawInstances, selectAllInstances, selectedInstance } from "./instances.js";
 import { Table, byId, clock, facts, formatBytes, printable, setMessage, setText, span, time, wordCell } from "./page.js";
 import { drawListenerChoice, followFailures, followRequests, placeRequests } from "./requests.js";
+import { drawPlaces, placePlaces } from "./places.js";
 import { NoTokenError, Refusal, ask, askForToken, learnRole, listenForToken, useLoginLink } from "./session.js";
 import { drawSitesView, followSiteSummary, followSites, placeSites, showSite } from "./sites.js";
 import { drawTraffic, followHistory, placeTraffic } from "./traffic.js";
@@ -157,6 +158,7 @@ function draw(overview, view, only) {
 
 function drawTables(overview) {
   drawAlarms(overview);
+  drawPlaces(overview.out_of_service);
   drawTraffic(overview);
   drawCluster(overview.cluster);
   updateUsage(overview);
@@ -246,6 +248,7 @@ placeChanges();
 placeClients();
 placeRequests();
 placeDeploys();
+placePlaces();
 placeSites(look);
 placeHosts(look);
 byId("workers").append(workers.element);

@@ -4,7 +4,7 @@ import { InputError, act, choice, input, label, openDialog } from "./actions.js"
 import { ago, button, facts, make, millis, time, whose } from "./page.js";
 import { ask } from "./session.js";
 
-const DURATIONS = [["", "until changed"], ["10m", "for 10 minutes"], ["30m", "for 30 minutes"],
+export const DURATIONS = [["", "until changed"], ["10m", "for 10 minutes"], ["30m", "for 30 minutes"],
   ["2h", "for 2 hours"], ["24h", "for 1 day"]];
 const STATES = [["active", "active: receives requests"], ["draining", "draining: no new requests"]];
 const DISABLED = ["disabled", "disabled: no requests"]; // Only the API sets it.
@@ -22,40 +22,43 @@ function targetOf(upstream, { key, revision }) {
 export function toggleDrain(upstream, backend) {
   const [state, done] = backend.state === "active"
     ? ["draining", `${backend.key} is draining and receives no new requests.`]
-    : ["active", `${backend.key} is active again.`];
+    : ["active", `${backend.key} is ${backend.out_of_service ? "enabled" : "active again"}.`];
   return act({ ...targetOf(upstream, backend), method: "PATCH", body: { state }, done });
 }
 
 // Return the fields to send and their duration, given the backend that was `seen` and the form's values.
+// The duration applies to the changed fields or, if there are none, to the temporary ones.
 function editOf(seen, values, duration) {
   const changed = Object.keys(values).filter((name) => values[name] !== seen[name]);
   if (changed.length) {
     const body = Object.fromEntries(changed.map((name) => [name, values[name]]));
-    // Otherwise, a timed drain would still end, although the form says "until changed".
-    if (!duration && seen.temporary.includes("state")) body.state = values.state;
     if (duration !== KEEP) return [body, duration];
-    const staysTemporary = !body.state && seen.temporary.includes("weight");
-    return [body, staysTemporary ? `${Math.max(1, Math.ceil(seen.until - Date.now() / 1000))}s` : ""];
+    const end = !body.state && seen.ends.weight;
+    return [body, end ? `${Math.max(1, Math.ceil(end - Date.now() / 1000))}s` : ""];
   }
-  if (seen.until && duration !== KEEP) {
-    return [Object.fromEntries(seen.temporary.map((name) => [name, seen[name]])), duration];
+  // The end of a machine's drain is not the backend's own.
+  const temporary = seen.temporary.filter((name) => name !== "state" || !seen.out_of_service);
+  if (temporary.length && duration !== KEEP) {
+    return [Object.fromEntries(temporary.map((name) => [name, seen[name]])), duration];
   }
-  throw new InputError(duration && !seen.until
+  throw new InputError(duration && !temporary.length
     ? "A duration applies only to a change of the weight or the state"
     : "There are no changes to save. A note needs a change of the weight, the state or the duration");
 }
 
-function describeSaved(key, { weight, state, until, temporary }) {
-  const end = until ? ` The change of its ${temporary.join(" and ")} ends at ${time(until)}.` : "";
-  return `${key}: weight ${weight}, ${state}.${end}`;
+function describeSaved(key, { weight, state, ends }) {
+  const sentences = Object.entries(ends).map(([name, end]) => `The change of its ${name} ends at ${time(end)}.`);
+  return [`${key}: weight ${weight}, ${state}.`, ...sentences].join(" ");
 }
+
+const describeEnds = ({ ends }) => Object.entries(ends).map(([name, end]) => `${name} until ${time(end)}`).join(", ");
 
 async function showDetails(list, upstream, backend) {
   const known = {
     address: backend.address,
     "set by": backend.source,
     now: `weight ${backend.weight}, ${backend.state}`,
-    temporary: backend.until && `${backend.temporary.join(" and ")}, until ${time(backend.until)}`,
+    temporary: backend.until && describeEnds(backend),
   };
   facts(list, known);
   const all = await ask(`${pathOf(upstream, backend.key)}?view=cluster`).catch(() => null);
@@ -63,6 +66,8 @@ async function showDetails(list, upstream, backend) {
   facts(list, {
     ...known,
     changed: all.changed && `${ago(all.changed.at)} by ${whose(all.changed.by) || "a local user"}`,
+    ...Object.fromEntries(Object.entries(all.set_by ?? {}).map(([name, { at, by }]) =>
+      [`${name} set`, `${ago(at)} by ${whose(by) || "a local user"}`])),
     "last check": all.last_check && `${all.last_check.reason}, ${millis(all.last_check.duration_ms)}`,
     ...Object.fromEntries(Object.entries(all.members ?? {}).map(([name, seen]) =>
       [`seen by ${name}`, seen.error ?? `${seen.role ?? seen.health}, ${seen.in_flight} in flight`])),
@@ -81,7 +86,7 @@ export function editBackend(upstream, latest) {
   function reload() {
     const now = latest();
     const chosen = state.value && state.value !== seen.state ? state.value : now.state;
-    const keptEnd = now.until ? [[KEEP, `unchanged (until ${time(now.until)})`]] : [];
+    const keptEnd = now.until ? [[KEEP, `unchanged (${describeEnds(now)})`]] : [];
     const isDurationChosen = lasts.selectedIndex > 0;
     const duration = isDurationChosen ? lasts.value : keptEnd[0]?.[0] ?? "";
     if (Number(weight.value) === seen.weight) weight.value = now.weight;

@@ -254,11 +254,9 @@ function stateMore(backend) {
     return `${backend.in_flight} request${backend.in_flight === 1 ? "" : "s"} in flight`;
   }
   if (backend.replaced) return "replaced by a deploy";
-  if (!backend.until) return "";
-  const end = `until ${time(backend.until)}`;
-  if (backend.temporary.includes("state")) return end;
-  const fields = { weight: `weight ${backend.weight}`, backup: backend.backup ? "backup" : "no backup" };
-  return `${backend.temporary.map((name) => fields[name]).join(" and ")} ${end}`;
+  const fields = { state: "", weight: `weight ${backend.weight} `, backup: backend.backup ? "backup " : "no backup " };
+  return Object.keys(fields).filter((name) => name in backend.ends)
+    .map((name) => `${fields[name]}until ${time(backend.ends[name])}`).join(", ");
 }
 
 function health(backend) {

@@ -378,7 +378,9 @@ def _backend_detail_lines(
             "upstream": upstream,
             "backend": row["key"],
             "address": row["address"],
-            "state": format_backend_state_in_full(row, details["changed"] if details else None),
+            "state": format_backend_state_in_full(
+                row, details["changed"] if details else None, details and details.get("set_by")
+            ),
             "weight": f"{row['weight']}{', backup' if row['backup'] else ''}",
             "health": f"{row['health']}{', ejected' if row['ejected'] else ''}",
             "last check": f"{check['reason']}, at {format_utc(check['at'])}" if check else "",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import UTC, datetime
 
 from lb.admin import api_types as api
@@ -27,19 +28,27 @@ def format_backend_state(backend: api.Backend | api.BackendRow) -> str:
 
 
 def format_backend_state_in_full(
-    backend: api.Backend | api.BackendRow, changed: api.ChangeStamp | None
+    backend: api.Backend | api.BackendRow,
+    changed: api.ChangeStamp | None,
+    set_by: Mapping[str, api.ChangeStamp] | None,
 ) -> str:
-    """Describe a backend's state with its author. A temporary weight does not give the state an end."""
-    state, until = format_backend_state(backend), backend["until"]
-    temporary = backend.get("temporary", ["state"])  # The previous release does not name the fields.
-    if not until or "state" in temporary:
-        return format_admin_state(state, changed, until)
-    fields = {
+    """Describe a backend's state and its temporary settings, each with its own author, note and end."""
+    # The previous release has one end and one author for all fields.
+    ends = backend.get("ends", dict.fromkeys(backend.get("temporary", ["state"]), backend["until"]))
+    authors = set_by or {}
+    settings = {
         "weight": f"weight {backend['weight']}",
         "backup": "backup" if backend["backup"] else "no backup",
     }
-    ending = " and ".join(text for name, text in fields.items() if name in temporary)
-    return format_admin_state(f"{ending} until {format_utc(until)}; {state}", changed)
+    parts = []
+    for name, text in settings.items():
+        if end := ends.get(name):
+            author = authors.get(name, changed)
+            parts.append(f"{text} until {format_utc(end)} {format_actor(author and author['by'])}".rstrip())
+    state = format_backend_state(backend)
+    if backend["state"] != "active" or ends.get("state") or not parts:
+        state = format_admin_state(state, authors.get("state", changed), ends.get("state"))
+    return "; ".join((*parts, state))
 
 
 def format_admin_state(state: str, changed: api.ChangeStamp | None, until: float | None = None) -> str:

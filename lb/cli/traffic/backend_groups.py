@@ -17,7 +17,7 @@ from lb.cli.toolkit.writes import finish_write, is_waiting
 from lb.cli.traffic.drain_wait import poll_upstreams, wait_drained
 from lb.errors import UsageError
 
-GROUP_TIMEOUT_S: Final = 120.0  # The request waits for DNS, and for a log entry per upstream or backend.
+GROUP_TIMEOUT_S: Final = 120.0  # The request waits for DNS, and for other drains.
 
 backend_or_group_arguments = combine_options(
     click.option(
@@ -25,14 +25,14 @@ backend_or_group_arguments = combine_options(
         "machines",
         metavar="ADDRESS",
         multiple=True,  # Otherwise, click would silently drop all but the last.
-        help="Select the backends of all upstreams on the machine with this IP address or host name.",
+        help="Select the machine with this IP address or host name, in all upstreams.",
     ),
     click.option(
         "--zone",
         "zones",
         metavar="NAME",
         multiple=True,
-        help="Select the backends of all upstreams in this zone.",
+        help="Select this zone, in all upstreams.",
     ),
     click.argument("upstream", required=False, shell_complete=upstream_names),
     click.argument("address", required=False, shell_complete=backend_names),
@@ -77,26 +77,31 @@ def parse_target(
     return groups[0]
 
 
-def drain_group(group: Group) -> None:
-    """Drain a group and, with `--wait`, wait for all of its backends."""
+def drain_group(group: Group, *, dry_run: bool) -> None:
+    """Take a group out of service and, with `--wait`, wait for all of its endpoints."""
     data = _set_state(group, "draining")
-    summary = f"draining {format_count(len(data['backends']), 'backend')} of {group}"
-    messages = partial(_print_backends, data), f"{summary} (revision {data['revision']})"
+    subject = f"{format_count(len(data['backends']), 'backend')} of {group}"
+    summary = (
+        f"dry run: would drain {subject}" if dry_run else f"draining {subject} (revision {data['revision']})"
+    )
     if not is_waiting():
-        finish_write(data, *messages)
+        finish_write(data, partial(_print_backends, data), summary)
         return
-    print_result(data, *messages)
+    print_result(data, partial(_print_backends, data), summary)
     keys: dict[str, list[str]] = {}
     for each in data["backends"]:
         keys.setdefault(each["upstream"], []).append(each["backend"])
     wait_drained(str(group), data["revision"], lambda instance: poll_upstreams(instance, keys))
 
 
-def enable_group(group: Group) -> None:
-    """Enable a group, except for the backends that a deploy has retired."""
+def enable_group(group: Group, *, dry_run: bool) -> None:
+    """Return a group to service. The backends that were drained for another reason stay so."""
     data = _set_state(group, "active")
-    enabled = format_count(sum(not each["retired"] for each in data["backends"]), "backend")
-    summary = f"enabled {enabled} of {group} (revision {data['revision']})"
+    enabled = sum(each["state"] == "active" for each in data["backends"])
+    subject = f"{format_count(enabled, 'backend')} of {group}"
+    summary = (
+        f"dry run: would enable {subject}" if dry_run else f"enabled {subject} (revision {data['revision']})"
+    )
     finish_write(data, partial(_print_backends, data), summary)
 
 

@@ -13,6 +13,7 @@ from lb.cli.toolkit.options import ALL_INSTANCES
 from lb.cli.toolkit.output import echo_err, format_count
 from lb.cli.toolkit.writes import require_confirmation, wait_for_effect
 from lb.errors import UnconfirmedError
+from lb.support.duration import format_short_duration
 
 STATS_DELAY_S: Final = 0.5  # Workers report in-flight counts only a few times per second.
 
@@ -54,6 +55,8 @@ def poll_upstreams(instance: AdminClient, keys_by_upstream: Mapping[str, Sequenc
             for member, seen in data["members"].items():
                 if "error" not in seen:
                     view: api.BackendView = {**seen["backends"].get(key, {}), "revision": seen["revision"]}
+                    if "draining" in view:  # Its other endpoints stay in service.
+                        view["in_flight"] = view["draining"]
                     uses.append(Use(upstream, name, member, view))
             if key in leaving:  # Its lease has ended, or a deploy has removed it, during the wait.
                 uses.append(Use(upstream, name, "the instances", {"in_flight": leaving[key]}))
@@ -78,9 +81,11 @@ def wait_drained(subject: str, revision: int, poll: Callable[[AdminClient], Poll
         behind = (each.member for each in uses if each.view.get("revision", revision) < revision)
         unconfirmed = {"behind": list(dict.fromkeys(behind)), "unreachable": list(unreachable)}
         remaining = {(each.backend, each.member): text for each in uses if (text := _remaining(each.view))}
-        for (backend, member), amount in remaining.items():
-            if amount != shown.get((backend, member)):
-                echo_err(f"{backend}: {amount} on {member}")
+        for each in uses:
+            key = each.backend, each.member
+            if key in remaining and remaining[key] != shown.get(key):
+                closing = _describe_closing(each.view)
+                echo_err(f"{each.backend}: {remaining[key]} on {each.member}" + (closing and f"; {closing}"))
         shown, now = remaining, monotonic()
         idle_since = inf if remaining or any(unconfirmed.values()) else min(idle_before, now)
         return now - idle_since >= STATS_DELAY_S
@@ -106,7 +111,10 @@ def _report(subject: str, uses: Sequence[Use], *, is_idle: bool) -> None:
             for each in uses
             if each.view.get("in_flight")
         )
-        hint = "wait longer, or abort the requests with `lb backend remove --now`"
+        hint = "wait longer, lower drain.timeout and reload, or abort them with `lb backend remove --now`"
+        latest = max((each.view for each in uses), key=_seconds_until_closed, default=None)
+        if closing := latest and _describe_closing(latest):
+            hint = f"{closing}; {hint}"
         raise UnconfirmedError(
             f"{subject} is not drained yet: {', '.join(amounts) or 'its requests are unknown'}", hint
         )
@@ -125,7 +133,25 @@ def _remaining(view: api.BackendView) -> str:
 
 
 def _count_requests(view: api.BackendView) -> str:
-    return format_count(view["in_flight"], "request")
+    websockets = view["websockets"]["count"] if "websockets" in view else 0
+    counts = {"request": view["in_flight"] - websockets, "WebSocket": websockets}
+    return " and ".join(format_count(count, noun) for noun, count in counts.items() if count > 0)
+
+
+def _seconds_until_closed(view: api.BackendView) -> float:
+    return (view["websockets"]["closed_in_s"] or 0.0) if "websockets" in view else -inf
+
+
+def _describe_closing(view: api.BackendView) -> str:
+    """Say when a member closes its WebSockets to a drained backend, or return ""."""
+    websockets = view.get("websockets")
+    if websockets is None or websockets["closed_in_s"] is None:
+        return ""
+    first, last = (
+        format_short_duration(each) for each in (websockets["closing_in_s"], websockets["closed_in_s"])
+    )
+    start = f", starting in {first}" if websockets["closing_in_s"] else ""
+    return f"WebSockets will be closed within {last} (drain.timeout){start}"
 
 
 def backend_path(upstream: str, address: str) -> str:

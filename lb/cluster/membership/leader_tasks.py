@@ -29,10 +29,11 @@ from lb.cluster.membership.voter_changes import (
 )
 from lb.raft.membership import MemberChange
 from lb.raft.messages import NO_MEMBER
-from lb.registry.commands import EndOverrides, PatchBackend, RaiseFeatureLevel, RecordRole
+from lb.registry.commands import EndOverrides, RaiseFeatureLevel, RecordRole
 from lb.registry.expiry_timers import LeaderTimers
 from lb.registry.host_backends import ExpireHosts, expired_hosts
 from lb.registry.members import encode_member_context, find_member
+from lb.registry.places import ExpirePlace
 from lb.registry.rollouts import VoteOnRollout
 from lb.registry.timed_changes import Override, OverrideTimers, iter_overrides
 from lb.registry.values import FEATURE_LEVEL, Actor, Member, VoteMove
@@ -83,7 +84,7 @@ class LeaderTasks:
         self._timers = LeaderTimers()
         self._intents = OverrideTimers()
         self._is_current = False  # The replica has caught up, so applied entries are recent ones.
-        self._upstreams: object = None  # The upstreams from which `_active_intents` was computed.
+        self._intents_of: tuple[object, object] = None, None  # The upstreams and places with these intents.
         self._active_intents: tuple[Override, ...] = ()
         self._members: Mapping[int, Member] = {}  # The membership at the last call to `on_registry_change`.
         self._wakeup: asyncio.Future[None] = self._loop.create_future()
@@ -107,11 +108,8 @@ class LeaderTasks:
         """
         registry = self._replica.registry
         for each in applied if self._is_current else ():
-            command, reply = each.command, each.reply
-            if isinstance(command, PatchBackend) and command.duration_s and each.changed:
-                assert reply is not None
-                assert reply.backend is not None
-                self._intents.start_timer(command, reply.backend, self._loop.time())
+            if each.changed and each.command and each.reply:
+                self._intents.note_change(each.command, each.reply, self._loop.time())
         now = self._loop.time()
         was_quiet, self._changed_at = now - self._changed_at >= QUIET_INTERVAL_S, now
         is_new_leader = self._replica.is_leader and not self._timers.term
@@ -253,18 +251,24 @@ class LeaderTasks:
                     self._is_current = True
 
     async def _revert_expired_overrides(self) -> None:
-        """Propose reverting the temporary backend changes (intents) that have expired."""
+        """Propose reverting the temporary changes of backends and places (intents) that have expired."""
         registry = self._replica.registry
-        if registry.upstreams is not self._upstreams:
-            self._upstreams, self._active_intents = (registry.upstreams, tuple(iter_overrides(registry)))
+        if registry.upstreams is not self._intents_of[0] or registry.places is not self._intents_of[1]:
+            self._intents_of = registry.upstreams, registry.places
+            self._active_intents = tuple(iter_overrides(registry))
         if not self._intents.expired_overrides(self._active_intents, self._loop.time(), self._wall()):
             return
         await self._replica.read_barrier()
         active = iter_overrides(self._replica.registry)
         due = self._intents.expired_overrides(active, self._loop.time(), self._wall())
-        if due and (term := self._timers.term):
-            by = Actor(member=self._own_name, source="override")
-            await self._replica.propose(EndOverrides(by=by, at=self._wall(), due=due), term)
+        if not (term := self._timers.term):
+            return
+        by = Actor(member=self._own_name, source="override")
+        if of_backends := tuple(each for each in due if each[0]):
+            await self._replica.propose(EndOverrides(by=by, at=self._wall(), due=of_backends), term)
+        for upstream, key, until in due:
+            if not upstream:
+                await self._replica.propose(ExpirePlace(by=by, at=self._wall(), key=key, until=until), term)
 
     async def _remove_expired_hosts(self) -> None:
         """Propose removing the temporary host names that have had no backend for too long."""

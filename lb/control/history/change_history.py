@@ -136,6 +136,8 @@ class ChangeHistory:
         }
         if undo is not None and undo.until is not None:
             record["undo_until"] = undo.until
+        if undo is not None and undo.note:
+            record["undo_note"] = undo.note
         if summary:
             record["summary"] = summary
         if touched:
@@ -176,7 +178,8 @@ class ChangeHistory:
                 continue  # Keep scanning: entries applied during catch-up are out of time order.
             record = orjson.loads(line)
             touched, until = record.pop("touched", []), record.pop("undo_until", None)
-            undo = None if record["undo"] is None else Undo._make((*record["undo"], until))
+            note = record.pop("undo_note", "")
+            undo = None if record["undo"] is None else Undo._make((*record["undo"], until, note))
             if undo is not None:
                 record["undo"] = None if later.would_be_lost_by(undo) else undo.request_at(self._wall_clock())
                 if record["undo"] and (revision := undo.target_revision(self._registry)) is not None:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from math import ceil
 from typing import NamedTuple
-from urllib.parse import quote, unquote
+from urllib.parse import quote, unquote, urlencode
 
 from lb.cluster.log.state_machine import AppliedEntry
 from lb.registry.client_blocks import BlockClient
 from lb.registry.deploys import DeployCommand
 from lb.registry.maintenance import SetMaintenance
+from lb.registry.place_index import Place
+from lb.registry.places import ExpirePlace, SetPlace
 from lb.registry.serialize import to_full_dict
 from lb.registry.splits import SetSplits
 from lb.registry.state import Registry
@@ -18,23 +20,31 @@ from lb.support.json_types import JsonDict
 
 BACKEND_FIELDS = ("address", "weight", "state", "backup", "labels")
 SPLITS_PATH = "/v1/splits"
+PLACES_PATH = "/v1/backends"
 
 
 class Undo(NamedTuple):
-    """A request to the admin API. If it restores a temporary change, `until` is the Unix time of its end."""
+    """
+    A request to the admin API.
+
+    If it restores a temporary change, `until` is the Unix time of its end. `note` is the reason for that
+    change, or for the drain that it restores.
+    """
 
     method: str
     path: str
     body: JsonDict | None = None
     until: float | None = None
+    note: str = ""
 
     def request_at(self, now: float) -> list[str | JsonDict | None] | None:
         """Return [method, path, body], or None if the temporary change would have ended by `now`."""
-        if self.until is None:
-            return [self.method, self.path, self.body]
-        if self.until <= now:
+        if self.until is not None and self.until <= now:
             return None
-        return [self.method, f"{self.path}?for={ceil(self.until - now)}s", self.body]
+        query = {} if self.until is None else {"for": f"{ceil(self.until - now)}s"}
+        if self.note:
+            query["note"] = self.note
+        return [self.method, f"{self.path}?{urlencode(query)}" if query else self.path, self.body]
 
     def target_revision(self, registry: Registry) -> int | None:
         """Return the revision of what the request changes, 0 if it must not exist, or None if it has none."""
@@ -82,6 +92,8 @@ def _patched_fields(undo: Undo) -> set[str]:
 def _target_paths(undo: Undo) -> list[str]:
     if undo.path == SPLITS_PATH and undo.body:
         return [f"{SPLITS_PATH}/{quote(route, safe='')}" for route in undo.body["splits"]]
+    if undo.path == PLACES_PATH and undo.body:
+        return [_place_path(f"{kind} {name}") for kind, name in undo.body.items() if kind != "state"]
     return [undo.path]
 
 
@@ -97,18 +109,22 @@ def build_undo_request(applied: AppliedEntry, before: Registry) -> Undo | None:
         path = f"/v1/sites/{quote(command.site, safe='')}/maintenance"
         row = before.maintenance.get(command.site)
         return Undo("DELETE", path) if row is None else Undo("PUT", path, {"exempt": list(row.allow)})
+    if isinstance(command, SetPlace):
+        return _undo_of_place(
+            command.key, before.places.get(command.key), applied.registry.places.get(command.key)
+        )
     if isinstance(command, BlockClient) and command.duration_s:
-        if (earlier := before.blocks.get(command.client)) and earlier.until > command.at:
-            return None  # Unblocking would also end the block that this one has extended.
-        return Undo("DELETE", _block_path(command.client))
+        return _undo_of_block(command, before)
     return _backend_undo_request(applied, before)
 
 
 def changed_api_paths(applied: AppliedEntry) -> list[str]:
-    """Return the API paths that an entry changed: a block, one backend, or the upstreams of several."""
+    """Return the API paths that an entry changed: a block, a place, a backend or several upstreams."""
     command, changes = applied.command, applied.reply.changes if applied.reply else ()
     if isinstance(command, BlockClient):
         return [_block_path(command.client)]
+    if isinstance(command, SetPlace | ExpirePlace):
+        return [_place_path(command.key)]
     name = command.upstream if command is not None else ""
     if len(changes) == 1:
         return [_upstream_or_backend_path(changes[0].upstream or name, changes[0].key)]
@@ -119,6 +135,28 @@ def _split_percentages(registry: Registry, route: str) -> JsonDict | None:
     """Return a route's runtime split in the admin API's form, or None if it has none."""
     split = registry.splits.get(route)
     return None if split is None else {name: f"{100 * share:g}%" for name, share in split.shares}
+
+
+def _place_path(key: str) -> str:
+    return f"{PLACES_PATH}#{key}"
+
+
+def _undo_of_place(key: str, before: Place | None, after: Place | None) -> Undo | None:
+    """Restore a machine or a zone, or return None if one request cannot do that exactly."""
+    kind, _, name = key.partition(" ")
+    if before is None:
+        return Undo("PATCH", PLACES_PATH, {kind: name, "state": "active"})
+    # A temporary change ends in the state that is permanent when it begins.
+    if before.until is not None and before.is_lasting != (after is not None and after.is_lasting):
+        return None
+    body = {kind: name, "state": "active" if before.is_paused else "draining"}
+    return Undo("PATCH", PLACES_PATH, body, before.until, before.changed.by.note)
+
+
+def _undo_of_block(command: BlockClient, before: Registry) -> Undo | None:
+    if (earlier := before.blocks.get(command.client)) and earlier.until > command.at:
+        return None  # Unblocking would also end the block that this one has extended.
+    return Undo("DELETE", _block_path(command.client))
 
 
 def _block_path(client: str) -> str:
@@ -155,16 +193,18 @@ def _undo_of_edit(path: str, before: BackendEntry, after: BackendEntry) -> Undo 
     names = [
         each
         for each in BACKEND_FIELDS
-        if old[each] != new[each] or before.revert_to.get(each) != after.revert_to.get(each)
+        if old[each] != new[each]
+        or before.revert_to.get(each) != after.revert_to.get(each)
+        or before.ends.get(each) != after.ends.get(each)
     ]
-    if not names and before.until != after.until:
-        names = list(before.revert_to)
+    note = next((before.change_of(each).by.note for each in before.exceptional_fields if each in names), "")
     body = {each: old[each] for each in names}
     if "labels" in body:  # A PATCH keeps the labels that it does not name.
         body["labels"] = dict.fromkeys(after.labels) | body["labels"]
     if before.revert_to.keys().isdisjoint(names):
-        return Undo("PATCH", path, body) if body else None
+        return Undo("PATCH", path, body, note=note) if body else None
     # A temporary change ends with the values that are permanent when it begins.
     permanent = new | dict(after.revert_to)
     ends_as_before = all(before.revert_to.get(each) == permanent[each] for each in names)
-    return Undo("PATCH", path, body, before.until) if ends_as_before else None
+    ends = {before.ends.get(each) for each in names}
+    return Undo("PATCH", path, body, ends.pop(), note) if ends_as_before and len(ends) == 1 else None

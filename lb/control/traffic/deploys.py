@@ -99,7 +99,7 @@ def _decide_while_shifting(view: DeployView, elapsed_s: float, unseen: Sequence[
     is_final = elapsed_s >= (1 + EXTRA_STEPS_MAX) * deploy.settings.step_time_s + RECONNECT_S
     result = view.step_result(is_step_over=is_step_over, is_final=is_final)
     can_return = any(each.has_healthy_old for each in reports)
-    mostly_unhealthy = sum(2 * each.healthy_new < deploy.settings.expect for each in reports)
+    mostly_unhealthy = sum(2 * each.healthy_new < each.awaited(deploy.settings.expect) for each in reports)
     if 2 * mostly_unhealthy > len(reports) and (can_return or not any(each.healthy_new for each in reports)):
         reason = f"most new backends are unhealthy or gone: {'; '.join(view.problems)}"
         return StageChange(DeployStage.ROLLED_BACK, result, reason)

@@ -153,9 +153,14 @@ class ClientExchange(ExchangeBase):
 
     # Called for the requests of each client when backends are drained.
 
+    @property
     @abstractmethod
+    def endpoint(self) -> object:
+        """The endpoint of the current attempt, or None."""
+
     def uses_endpoint(self, endpoints: Container[object]) -> bool:
         """Whether the current attempt uses one of `endpoints`."""
+        return self.endpoint in endpoints
 
     @property
     @abstractmethod

@@ -1,0 +1,75 @@
+"""Refuses the drain of a machine or a zone that would stop an upstream."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from lb.admin.api_types.problem_details import ApiProblem
+from lb.admin.controller_api import ControllerApi, run_in_thread
+from lb.admin.endpoints.place_selection import Selection
+from lb.admin.peers.peer_calls import members_using_upstream
+from lb.admin.stats.backend_status import StatusReader
+from lb.ipc.snapshots.backend_endpoints import endpoints_of
+from lb.model import Health
+from lb.registry.describe import summarize_changes
+from lb.registry.group_changes import refusal_of_drain
+
+FORCE_HINT: Final = "add, enable or promote another backend first, or retry with --force"
+
+
+async def check_drain(instance: ControllerApi, selection: Selection) -> None:
+    """Raise ApiProblem if the drain could miss a part of the place, or would stop an upstream in use."""
+    if not selection.networks:
+        raise ApiProblem(
+            "conflict",
+            f"nothing was changed, because {selection.key} does not resolve, so some backends may be missed",
+            "give the machine's IP address, or drain only the backends with this name with --force",
+        )
+    harms = await run_in_thread(
+        lambda: {name: _harm(instance, selection, name) for name in selection.backends}
+    )
+    details = [
+        f"{harm} ({summarize_changes(selection.backends[name])})"
+        for name, harm in harms.items()
+        if harm and await _is_in_use(instance, name)
+    ]
+    if details:
+        raise ApiProblem("would-empty", f"nothing was changed: {summarize_changes(details)}", FORCE_HINT)
+
+
+async def _is_in_use(instance: ControllerApi, upstream: str) -> bool:
+    if upstream in instance.config.upstream:
+        return True
+    return bool(await members_using_upstream(instance, upstream, force=False))
+
+
+def _harm(instance: ControllerApi, selection: Selection, upstream: str) -> str:
+    """Return what the drain would do to an upstream that it needs `force` for, or ""."""
+    configured = instance.config.upstream.get(upstream)
+    active_min = configured.active_min if configured else 0.0
+    if refusal := refusal_of_drain(
+        selection.registry, upstream, selection.whole.get(upstream, ()), active_min
+    ):
+        return refusal.detail
+    # The registry knows neither endpoints nor their health. These have (host name served, kind of endpoint).
+    before: set[tuple[str, str]] = set()
+    after: set[tuple[str, str]] = set()
+    reader = StatusReader(instance, upstream)
+    for backend in selection.registry.upstreams[upstream].backends.values():
+        if not backend.is_active:
+            continue
+        checks = reader.checks_by_address(backend)
+        endpoints = list(checks) or endpoints_of(backend.address, selection.resolved)
+        out = selection.registry.out_of_service.of_endpoints(backend.address, endpoints)
+        leaving = selection.index.of_endpoints(backend.address, endpoints)
+        for address in (each for each in endpoints if each not in out):
+            kinds = {(backend.host, "an active")}
+            if address in checks and checks[address].health in (Health.HEALTHY, Health.UNCHECKED):
+                kinds.add((backend.host, "a healthy"))
+            before |= kinds
+            if address not in leaving:
+                after |= kinds
+    if not before - after:
+        return ""
+    host, kind = max(before - after)  # "an active" comes first.
+    return f"{host or upstream} would be left without {kind} backend"

@@ -1,0 +1,145 @@
+"""The traffic of a machine that is out of service, together with the features that choose backends."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from e2e.conftest import Make
+from harness.daemons.daemon import TOKEN, Backend, Daemon, until
+from harness.daemons.programs import lb
+
+HEALTH = 'health = { path = "/healthz", interval = "200ms", timeout = "10s" }\n'
+FIRST = ("--machine", "127.0.0.11")
+
+
+@pytest.fixture
+def machines() -> Iterator[list[Backend]]:
+    """The backends 1, 2 and 3, each on its own machine, with the same port."""
+    with ExitStack() as stack:
+        first = stack.enter_context(closing(Backend("1", "127.0.0.11")))
+        others = (Backend(name, f"127.0.0.1{name}", first.port) for name in "23")
+        yield [first, *(stack.enter_context(closing(each)) for each in others)]
+
+
+def config(addresses: list[str], more: str = "") -> str:
+    listener = '[listener.web]\naddress = "127.0.0.1:{port}"\n'
+    return f'{listener}[upstream.app]\nbackends = {addresses}\nbalance = "round_robin"\n{more}'
+
+
+def serving(one: Daemon, **fields: str) -> str:
+    return "".join(sorted({one.ask("/", fields=fields).text for _ in range(12)}))
+
+
+def backends_of(one: Daemon) -> dict[str, dict]:
+    return {each["address"]: each for each in one.admin("/v1/upstreams/app").json()["backends"]}
+
+
+def succeed(one: Daemon, *words: str) -> None:
+    result = lb(one, *words)
+    assert result.status == 0, result.err
+
+
+def test_sessions_and_panic_mode_leave_a_machine_alone(machines: list[Backend], daemon: Make) -> None:
+    route = '[route.app]\npath = "/"\nupstream = "app"\n'
+    route += 'plugins = { use = "sticky", secret = "a secret of some length" }\n'
+    one = daemon(config([each.address for each in machines], HEALTH + route), workers=1).start()
+    until(lambda: serving(one) == "123", "all machines serve")
+    first = next(each for each in (one.ask("/") for _ in machines) if each.text == "1")
+    cookie = first.headers["Set-Cookie"].partition(";")[0]
+    assert serving(one, Cookie=cookie) == "1"
+
+    succeed(one, "backend", "drain", *FIRST)
+    assert "1" not in serving(one, Cookie=cookie)
+
+    machines[1].healthy = machines[2].healthy = False
+    until(lambda: one.admin("/v1/upstreams/app").json()["panic"], "panic mode")
+    until(lambda: serving(one) == "23", "the unhealthy machines serve")
+    assert "1" not in serving(one, Cookie=cookie)
+
+    succeed(one, "backend", "override", "app", machines[0].address, "up")
+    until(lambda: "1" in serving(one), "the override takes precedence")
+
+
+def test_a_machine_that_is_out_raises_no_alarm(machines: list[Backend], daemon: Make) -> None:
+    one = daemon(config([each.address for each in machines], HEALTH), workers=1).start()
+    until(lambda: serving(one) == "123", "all machines serve")
+
+    def alarmed() -> set[str]:
+        return {
+            each["subject"] for each in one.admin("/v1/status").json()["alarms"] if "/" in each["subject"]
+        }
+
+    succeed(one, "backend", "drain", *FIRST)
+    machines[0].healthy = False
+    until(lambda: backends_of(one)[machines[0].address]["health"] == "unhealthy", "its checks continue")
+    machines[1].healthy = False
+
+    until(alarmed, "an alarm")
+    assert alarmed() == {f"app/{machines[1].address}"}
+    refused = lb(one, "backend", "drain", "--machine", "127.0.0.13")
+    assert "app would be left without a healthy backend" in refused.err
+
+
+def test_a_deploy_is_promoted_without_a_machine(machines: list[Backend], daemon: Make) -> None:
+    with closing(Backend("a", "127.0.0.11")) as first, closing(Backend("b", "127.0.0.12")) as second:
+        one = daemon(config([each.address for each in machines[:2]], HEALTH), workers=1).start()
+        until(lambda: serving(one) == "12", "both machines serve")
+        succeed(one, "backend", "drain", *FIRST)
+        first.healthy = False
+
+        succeed(
+            one, "deploy", "app", first.address, second.address, "--steps=50%", "--step-time=10s", "--no-wait"
+        )
+        until(lambda: one.admin("/v1/deploys/app").json()["stage"] == "shifting", "the first step")
+        succeed(one, "deploy", "app", "--promote")
+
+        until(lambda: one.admin("/v1/deploys/app").json()["stage"] == "succeeded", "the end of the deploy")
+        assert (serving(one), first.requests) == ("b", 0)
+        first.healthy = True
+        succeed(one, "backend", "enable", *FIRST)
+        until(lambda: serving(one) == "ab", "the machine returns with the new version only")
+
+
+def test_an_elected_primary_leaves_a_machine(machines: list[Backend], daemon: Make) -> None:
+    text = config([each.address for each in machines], HEALTH + 'primary = "elect"\n')
+    text = text.replace('balance = "round_robin"\n', "").replace(
+        "[upstream", 'protocol = "tcp"\nupstream = "app"\n[upstream'
+    )
+    one = daemon(text, workers=1).start()
+
+    def primary() -> str | None:
+        return one.admin("/v1/upstreams/app").json()["primary"]["address"]
+
+    until(
+        lambda: all(each["health"] == "healthy" for each in backends_of(one).values()) and primary(),
+        "a primary",
+    )
+    before = primary()
+
+    succeed(one, "backend", "drain", "--machine", before.partition(":")[0])
+
+    until(lambda: primary() not in (None, before), "another primary")
+
+
+def test_a_machine_stays_out_through_an_upgrade_and_a_restore(
+    machines: list[Backend], daemon: Make, tmp_path: Path
+) -> None:
+    one = daemon(config([each.address for each in machines[:2]], HEALTH), workers=1, token=TOKEN).start()
+    plain, drained = str(tmp_path / "plain"), str(tmp_path / "drained")
+    succeed(one, "backup", plain)
+    until(lambda: serving(one) == "12", "both machines serve")
+    succeed(one, "backend", "drain", *FIRST)
+    succeed(one, "backup", drained)
+
+    succeed(one, "upgrade")
+    one.wait_upgraded()
+    succeed(one, "restore", plain, "--yes")
+    assert serving(one) == "2"
+
+    succeed(one, "backend", "enable", *FIRST)
+    machines[1].healthy = False
+    assert "the backup would take app down" in lb(one, "restore", drained, "--yes").err
