@@ -21,6 +21,7 @@ from lb.http.access.file_guards import FileGuardFactory, RoutingInputs
 
 OUTER = 'files = "www"'
 TEAM = 'files = "www/team"'
+ALLOW_FILE = 'plugins = { use = "ip_filter", allow_file = "office.txt" }'
 FILE = "/team/next/a.pdf"
 
 
@@ -44,13 +45,14 @@ def is_withheld(workdir: ConfigDir, config: str, url: str = FILE) -> bool:
         [TEAM, LOGIN],
         [TEAM, OFFICE],
         [TEAM, ALL_BUT_OFFICE],
-        [TEAM, 'plugins = { use = "ip_filter", allow_file = "office.txt" }'],
+        [TEAM, ALLOW_FILE],
         ['files = "link/team/next/"', LOGIN],
         *([TEAM, f"deny = '{each}'"] for each in ("/next/", "=/next/a.pdf", "~[.]pdf$")),
         *([TEAM, route(each, LOGIN)] for each in ("/next/", "/NEXT/", "~^/(old|next)/", "~[.]pdf$")),
         [TEAM, route("/next/", "respond.status = 403")],
         [TEAM, route("/next/", APP, LOGIN)],
         [TEAM, LOGIN, route("/next/", APP, 'skip = "jwt"')],
+        [TEAM, LOGIN, route("/next/", 'files = "assets"', 'skip = "jwt"')],
         [TEAM, LOGIN, route("/next/", 'files = "www/team/next"')],
         [TEAM, 'plugins = { use = "rewrite", add_prefix = "/next" }', 'deny = "/a.pdf"'],
         [APP, route("/x/", TEAM, LOGIN)],
@@ -122,6 +124,19 @@ def test_a_site_without_php_closes_no_script_by_its_extension(
     config = site("shop", OUTER, PHP, 'exposes = "=/team/index.php"') + site("team", TEAM, *inner)
 
     assert is_withheld(workdir, config, "/team/tool.php") is expected
+
+
+@pytest.mark.parametrize(("inner", "expected"), [(ALLOW_FILE, False), (LOGIN, True)])
+def test_an_allow_file_excuses_a_route_only_from_the_same_list(
+    workdir: ConfigDir, inner: str, expected: bool
+) -> None:
+    assert is_withheld(workdir, site("shop", OUTER, ALLOW_FILE) + site("team", TEAM, inner)) is expected
+
+
+def test_an_allow_file_of_the_listener_closes_no_site(workdir: ConfigDir) -> None:
+    assert not is_withheld(
+        workdir, f"{ALLOW_FILE}\n" + site("shop", OUTER) + site("team", TEAM, 'deny = "/a"')
+    )
 
 
 @pytest.mark.parametrize("host", ["team.test", "*.team.test"])

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
-from lb.http.access.directory_urls import directory_urls, reachable_mounts, root_paths
+from lb.http.access.directory_urls import directory_urls, known_roots, reachable_mounts, root_paths
 from lb.http.access.exposes import matches_behind_deny, refuses
 from lb.http.access.file_places import url_aliases
 from lb.http.access.loose_paths import find_avoided_routes
@@ -28,6 +28,8 @@ CHECKS_CACHED_MAX: Final = 256
 # An unknown plugin is no reason to close another site's directory, because most of them keep nobody out.
 _EXCLUDING: Final = (Restriction.ALLOW_FILE, Restriction.CERTAIN)
 
+_Mounts = dict[str, list[tuple[Route, str]]]
+
 
 class InnerSites:
     """
@@ -37,14 +39,16 @@ class InnerSites:
         router: The routes of all sites.
         listeners: The checks that each HTTP listener makes for all of its routes.
         mounts: By directory, the routes that serve it, each with a URL prefix.
+        passed: The checks of the public route, such as a country's allow list that all sites have.
     """
 
     def __init__(
-        self, router: Router, listeners: dict[str, list[Check]], mounts: dict[str, list[tuple[Route, str]]]
+        self, router: Router, listeners: dict[str, list[Check]], mounts: _Mounts, passed: list[Check]
     ) -> None:
         self._router = router
         self._listeners = listeners
         self._mounts = mounts
+        self._passed = passed
 
     def find_rule(self, listener: str, path: str) -> tuple[Route, str] | None:
         """Return the route that keeps strangers from the file with this full path, and its URL there."""
@@ -70,11 +74,11 @@ class InnerSites:
             around = ANY_NAME if mount.site else prefix.rpartition("/")[0] + ANY_NAME
             lender = self._router.find(listener, _host_of(mount), around, "GET", _no_values).route
             lender = None if lender is None or lender.name == mount.name else lender
-        elif _excludes_strangers(self._listeners[listener]):
+        elif _excludes_strangers(self._listeners[listener], self._passed):
             return mount
         for path in dict.fromkeys([*paths, *[percent_encode(each, "/%") for each in paths]]):
             for rule in self._routes_for(listener, mount, path):
-                is_closing = _refuses(rule) or _excludes_strangers(missing_checks(rule, lender))
+                is_closing = _refuses(rule) or _excludes_strangers(missing_checks(rule, lender), self._passed)
                 if is_closing and not _only_stops_scripts(rule, mount, path):
                     return rule
         return None
@@ -88,8 +92,10 @@ class InnerSites:
         if match.is_denied:
             matches += matches_behind_deny(tables, path, "GET", _no_values)
         routes = [each.route for each in matches if each.route is not None]
-        # Only a route that serves files can make an exception to the protection of `mount`.
-        return routes if match.route is not None and match.route.files is not None else [*routes, mount]
+        # Only a route that serves these files can make an exception to the protection of `mount`.
+        tops = tuple(known_roots(mount, mount.files))
+        served = [] if match.route is None else known_roots(match.route, match.route.files)
+        return routes if any(each.startswith(tops) for each in served) else [*routes, mount]
 
 
 class SiteDirectories:
@@ -121,20 +127,21 @@ class SiteDirectories:
         if route.clients or any(_restriction(*each) >= Restriction.UNKNOWN for each in checks):
             return None
         roots = [root for _, _, root in reachable_mounts(directory_urls(route, route.plugins))]
-        key = (route.site, route.hosts, route.listeners, *roots)
+        key = (route.site, route.hosts, route.listeners, *roots, *checks)
         if key not in self._found:
-            self._found[key] = self._search(route, roots, root_paths(route.files))
+            mounts = self._search(route, roots, root_paths(route.files))
+            self._found[key] = InnerSites(self._router, self._listeners, mounts, checks) if mounts else None
         return self._found[key]
 
-    def _search(self, route: Route, roots: list[str], own: list[str]) -> InnerSites | None:
-        found: dict[str, list[tuple[Route, str]]] = {}
+    def _search(self, route: Route, roots: list[str], own: list[str]) -> _Mounts:
+        found: _Mounts = {}
         for other in [each for root in roots for each in self._below.get(root, [])]:
             if _is_other_site(route, other) and self._may_protect(other):
                 urls = directory_urls(other, other.plugins)
                 if not any(root in own for _, _, root in urls):  # A symlink can lead back up.
                     for _, prefix, root in urls:
                         found.setdefault(root, []).append((other, prefix))
-        return InnerSites(self._router, self._listeners, found) if found else None
+        return found
 
     def _may_protect(self, mount: Route) -> bool:
         listeners = [self._listeners.get(each, []) for each in mount.listeners]
@@ -179,8 +186,8 @@ def _checks_of_listener(listener: Listener, plugins: Sequence[PluginUse]) -> lis
     return missing_checks(everything, None)
 
 
-def _excludes_strangers(checks: list[Check]) -> bool:
-    return any(_restriction(*each) in _EXCLUDING for each in checks)
+def _excludes_strangers(checks: list[Check], passed: Sequence[Check] = ()) -> bool:
+    return any(_restriction(*each) in _EXCLUDING for each in checks if each not in passed)
 
 
 @lru_cache(maxsize=CHECKS_CACHED_MAX)
