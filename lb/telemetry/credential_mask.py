@@ -23,7 +23,7 @@ _DECODINGS: Final = 3  # A URL may be a parameter of a URL that is itself a para
 _MAY_BE_SECRET: Final = re.compile(rb"%|" + CREDENTIAL_PARAMETER_PART)
 _EQUALS: Final = re.compile(rb"=|%(?:25){0,2}3[Dd]")
 _SEPARATOR: Final = re.compile(r"[&;?#]")
-_QUERY_IN_TEXT: Final = re.compile(r"""(?<=\?)[^\s"']++""")
+_QUERY_IN_TEXT: Final = re.compile(r"""(?<=[?;])[^\s"']++""")
 
 
 class CredentialMask:
@@ -86,8 +86,8 @@ _DEFAULT_MASK: Final = CredentialMask()
 
 
 def mask_credentials_in_text(text: str) -> str:
-    """Hide the credentials in the query strings that a message quotes, such as an exception or PHP's does."""
-    return _QUERY_IN_TEXT.sub(_mask_match, text) if "?" in text else text
+    """Hide the credentials in the URLs that a message quotes, such as an exception or one of PHP."""
+    return _QUERY_IN_TEXT.sub(_mask_match, text) if "?" in text or ";" in text else text
 
 
 def _mask_match(found: re.Match[str]) -> str:

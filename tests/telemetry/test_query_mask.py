@@ -128,3 +128,32 @@ def test_a_message_keeps_the_text_around_a_url() -> None:
 )
 def test_a_name_without_a_prefix_also_hides_a_parameter(reveal: list[str], logged: bytes) -> None:
     assert QueryMask(["ssn", "referer"], reveal).apply(b"SSN=1&page=2") == logged
+
+
+@pytest.mark.parametrize("path", [b"/a", b'/needs"escapes', b"/a;v=1/b", b"/a;b"])
+@pytest.mark.parametrize("query", [b"", b"?page=2"])
+@pytest.mark.parametrize(
+    "settings",
+    [
+        AccessLog(),
+        AccessLog(format="combined"),
+        AccessLog(format="{path} {target} {referer}"),
+        AccessLog(format='{{"a":{path},"b":"{path}","c":{target}}}'),
+        AccessLog(fields=("path", "referer")),
+    ],
+)
+def test_every_format_masks_a_session_in_the_path(settings: AccessLog, path: bytes, query: bytes) -> None:
+    target = path + b";jsessionid=hunter2" + query
+    request = record(target=target, raw_headers=b"GET / HTTP/1.1\r\nReferer: %b\r\n\r\n" % target)
+
+    plain, line = make_log_formatter(settings, "a", 1).lines([record(target=b"/plain"), request])
+    [revealed] = make_log_formatter(replace(settings, reveal=("query:jsessionid",)), "a", 1).lines([request])
+
+    assert b"/plain" in plain
+    assert b";jsessionid=***" in line
+    assert line == revealed.replace(b"hunter2", b"***")
+    assert b"hunter2" in revealed
+
+
+def test_a_message_hides_a_session_in_a_path() -> None:
+    assert mask_credentials_in_text("GET /a;jsessionid=1 failed; a=b") == "GET /a;jsessionid=*** failed; a=b"
