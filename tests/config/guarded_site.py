@@ -63,6 +63,7 @@ class GuardedSite:
             if allow_closed:
                 patch.setattr(exposed_targets, "_closes_route", lambda *_: False)
             loaded = workdir.load(text)
+        self.warnings = loaded.warnings
         self.config = config = build_worker_config(loaded.config, "a", "lb", splits=splits)
         [self.listener] = config.listeners
         self._disk = disk or {}
