@@ -15,7 +15,7 @@ HOST = "shop.test"
 WEB = Listener("web", ())
 
 
-def use(plugin: str, **settings: str) -> PluginUse:
+def use(plugin: str, **settings: object) -> PluginUse:
     return PluginUse(plugin, "route.a", "closed", json.dumps(settings))
 
 

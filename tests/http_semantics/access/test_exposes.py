@@ -79,6 +79,9 @@ def test_an_entry_waives_only_a_rule_that_covers_all_of_it(
         (respond(None, 404, refusal=NO_ROUTE), False),
         (respond(None, 404, use("redirect")), False),
         (respond("/a", 404, use("redirect")), True),
+        (respond(None, 403, use("redirect", to="/new")), False),
+        (respond(None, 403, use("redirect", match="^/old$", to="/new")), True),
+        (respond(None, 403, use("redirect", https=True)), True),
         (respond(None, 403, use("redirect"), refusal=DENIED), True),
     ],
 )
