@@ -15,7 +15,7 @@ what ends each. None may wait for an unrelated request to finish, because a stre
     Slow                     load                      Faster responses. It also fades (`FORGET_S`).
     Doubtful or instant      load                      Ordinary durations, or `MARK_S` without a sample.
     Silent                   load_figures              One response, after which old requests stop counting.
-    Drops streams            load                      `DROPS_S`.
+    Drops streams            load                      `DROPS_S`, or a return to service.
     Turns are random         load                      `RANDOM_S` or `IDLE_RANDOM_S`.
     Zone serves worse        zoned_auto                Ordinary responses, of which it still gets its share.
     Other zones look worse   zoned_auto                Their responses to a request every `PROBE_S_MAX`.
