@@ -14,6 +14,7 @@ import pytest
 from e2e.conftest import Make
 from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, Backend, Daemon, Load, until
 from harness.dns_server import DnsServer
+from harness.ports import free_ports
 from lb.discovery.address_cache import AddressCache
 from lb.discovery.container_names import DOCKER_RESOLVER, DOCKER_TTL_S
 
@@ -210,6 +211,26 @@ def test_srv_records_supply_ports(dns: DnsServer, daemon: Make, backends: list[B
     assert answers(one) == {"a", "b"}
     dns.records[service] = [f"1 1 {backends[1].port} here.test."]
     until(lambda: answers(one) == {"b"}, "the change is followed")
+
+
+def test_next_srv_priority_is_a_backup_but_never_a_primary(
+    dns: DnsServer, daemon: Make, backends: list[Backend]
+) -> None:
+    records = [f"{priority} 1 {each.port} here.test." for priority, each in enumerate(backends)]
+    dns.records = {("_a._tcp.app.test.", "SRV"): records, ("_b._tcp.app.test.", "SRV"): records}
+    dns.records["here.test.", "A"] = ["127.0.0.1"]
+    check = 'health = { type = "tcp", interval = "100ms" }\n'
+    config = config_of("srv://_a._tcp.app.test").replace("[upstream.app]", 'upstream = "app"\n[upstream.app]')
+    database = f'[upstream.db]\nbackends = "srv://_b._tcp.app.test"\nprimary = "elect"\n{check}'
+    listener = f'[listener.db]\naddress = "127.0.0.1:{free_ports(1)[0]}"\nprotocol = "tcp"\nupstream = "db"\n'
+    one = daemon(config + check + database + listener, node=f'resolver = ["{dns.address}"]').start()
+    until(lambda: answers(one) == {"a"}, "the first priority serves alone")
+    [backend] = one.admin("/v1/upstreams/db").json()["backends"]
+    assert [each["address"] for each in backend["endpoints"]] == [f"127.0.0.1:{backends[0].port}"]
+
+    backends[0].stop_listening()
+
+    until(lambda: answers(one) == {"b"}, "the standby takes over")
 
 
 def test_a_session_stays_with_one_address_of_a_name(dns: DnsServer, daemon: Make) -> None:
