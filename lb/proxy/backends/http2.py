@@ -3,7 +3,7 @@ An HTTP/2 connection to a backend, and the streams that exchanges open on it.
 
 Two rules follow from the behaviour of real servers. Streams are opened only after the backend's
 SETTINGS arrive and never beyond its limit, because some servers close the connection on one excess
-stream. Idle connections are never pinged, because gRPC servers penalise that.
+stream. Idle connections are never pinged, and others rarely, because gRPC servers penalise that.
 
 Servers also end a whole connection over one request: nginx does so for trailers, and nginx, HAProxy
 and Tomcat for headers beyond limits that they do not advertise. Such a request therefore gets a
@@ -57,7 +57,6 @@ from lb.proxy.sockets.http2_socket import (
     BRIEF_PAUSE_S,
     PING_TIMEOUT_S,
     QUEUE_LOW,
-    RPC_IDLE_S,
     Http2Socket,
 )
 from lb.proxy.sockets.raw_socket import has_unread_data
@@ -69,6 +68,8 @@ if TYPE_CHECKING:
 
 # Silence with open streams before a PING is sent. gRPC servers penalise four pings in 5 minutes.
 PING_AFTER_S: Final = 330.0
+# How long a client that sends keepalives waits for an unhealthy backend. Not Final: tests patch it.
+KEEPALIVE_TIMEOUT_S = PING_TIMEOUT_S
 
 # A connection is presumed dead if it has been silent for this long since its first unanswered
 # write, and a request on it has been abandoned. Not Final: tests patch it.
@@ -88,9 +89,11 @@ class Http2BackendConnection(Http2Socket):
 
     __slots__ = (
         "_got_goaway",
+        "_impatient",
         "_large_head_stream",
         "_last_frame_at",
         "_ping_pending",
+        "_pinged_at",
         "_poll",
         "_resets",
         "_streams_max",
@@ -128,6 +131,8 @@ class Http2BackendConnection(Http2Socket):
         self.presumed_dead_at = NEVER  # see PRESUMED_DEAD_S
         self._resets = reset_budget.ResetCounter()
         self._ping_pending = False  # A liveness PING is outstanding.
+        self._pinged_at = -NEVER
+        self._impatient: set[Http2BackendStream] = set()  # See `fail_if_unresponsive`.
         self._got_goaway = False
 
     # asyncio protocol callbacks.
@@ -197,7 +202,7 @@ class Http2BackendConnection(Http2Socket):
         elif now >= self._last_frame_at + PING_AFTER_S:
             self._ping_pending = True
             self.deadline = now + PING_TIMEOUT_S
-            self.send_ping()
+            self._ping(now)
         else:
             self.deadline = self._last_frame_at + PING_AFTER_S
 
@@ -258,6 +263,20 @@ class Http2BackendConnection(Http2Socket):
         """Note that a request was abandoned: see PRESUMED_DEAD_S."""
         self.presumed_dead_at = self._unanswered_since + PRESUMED_DEAD_S
 
+    def fail_if_unresponsive(self, stream: Http2BackendStream, now: float) -> None:
+        """
+        Fail `stream` unless the backend sends any frame in time after a PING.
+
+        The other streams stay, because a server with one thread also ignores a PING while it computes.
+        """
+        if now >= self._pinged_at + PING_AFTER_S:
+            self._ping(now)
+        if self._last_frame_at < self._pinged_at:
+            if not self._impatient:
+                delay = max(0.0, self._pinged_at + KEEPALIVE_TIMEOUT_S - now)
+                self._loop.call_later(delay, self._fail_impatient_streams)
+            self._impatient.add(stream)
+
     def call_soon(self, action: Callable[[], None]) -> None:
         """Call `action` in the next iteration of the event loop."""
         self._loop.call_soon(action)
@@ -309,6 +328,16 @@ class Http2BackendConnection(Http2Socket):
 
     # Internal helpers.
 
+    def _ping(self, now: float) -> None:
+        self._pinged_at = now
+        self.send_ping()
+
+    def _fail_impatient_streams(self) -> None:
+        streams, self._impatient = self._impatient, set()
+        if self._last_frame_at < self._pinged_at:
+            for stream in streams:
+                stream.cancel(Failure.RESET, "the backend stopped responding")
+
     def _handle_events(self, events: list[h2_events.Event], now: float) -> None:
         for event in events:
             if isinstance(event, h2_events.SettingsReceived):
@@ -324,7 +353,7 @@ class Http2BackendConnection(Http2Socket):
                     try:
                         stream.handle_event(event, now)
                     except (BackendError, ClientError) as error:
-                        stream.fail_invalid_response(error.message)
+                        stream.cancel(Failure.BAD_RESPONSE, error.message)
                 elif isinstance(event, h2_events.DataReceived):
                     self.release_window(event.stream_id, len(event.data))
             else:
@@ -470,7 +499,7 @@ class Http2BackendStream(BackendStream):
         self._is_rpc = grpc.may_be_streaming_rpc(head.fields.forwarded)
         if self._is_rpc:
             fields += _underscore_metadata(head, fields, block, exchange)
-            self._response_s = self._stall_s = RPC_IDLE_S
+            self._response_s = self._stall_s = exchange.rpc_idle_s
         size, count = _measure_head(fields, block, connection.shared_head_max)
         if size > connection.head_max:
             detail = f"the request headers exceed the backend's limit ({connection.head_max} bytes)"
@@ -568,6 +597,10 @@ class Http2BackendStream(BackendStream):
         if self.deadline != NEVER:
             timeout = self._stall_s if self.has_response else self._response_s
             self.deadline = min(self.deadline, monotonic() + timeout)
+
+    def check_liveness(self, now: float) -> None:
+        if self._is_rpc and self._exchange is not None:
+            self._connection.fail_if_unresponsive(self, now)
 
     def pause_reading(self) -> None:
         if not self._paused:
@@ -740,14 +773,16 @@ class Http2BackendStream(BackendStream):
         self.deadline = NEVER
         if exchange is not None:
             detail = describe_expired_timeout(exchange, has_response=self.has_response)
+            if self._is_rpc and self._stall_s == exchange.tunnel_timeout_s:
+                detail = "the upstream's timeouts.tunnel expired"
             exchange.on_backend_failure(Failure.TIMEOUT, detail)
 
-    def fail_invalid_response(self, reason: str) -> None:
-        """Cancel the stream because its response is invalid."""
+    def cancel(self, failure: Failure, reason: str) -> None:
+        """Reset the stream, and report a failure to the exchange."""
         exchange = self._exchange
         self.close()
         if exchange is not None:
-            exchange.on_backend_failure(Failure.BAD_RESPONSE, reason)
+            exchange.on_backend_failure(failure, reason)
 
     def reject_large_head(self) -> None:
         """Detach the exchange and return 431 to its client."""

@@ -39,7 +39,7 @@ from lb.net.proxy_protocol import ProxyAddresses
 from lb.proxy.clients.addresses import socket_addresses
 from lb.proxy.clients.client import Client
 from lb.proxy.sockets.deadlines import NEVER
-from lb.proxy.sockets.http2_socket import BRIEF_PAUSE_S, QUEUE_LOW, RPC_IDLE_S
+from lb.proxy.sockets.http2_socket import BRIEF_PAUSE_S, QUEUE_LOW
 
 if TYPE_CHECKING:
     from lb.proxy.clients.http2 import Http2Connection
@@ -172,6 +172,8 @@ class Http2Stream(Client):
                 if not head.fields.expects_continue:  # Otherwise the client awaits 100 Continue.
                     self._start_body_timers()
             connection.server.open_exchange(self, head, now, now)
+            if self._streaming_rpc and self.deadline != NEVER and not self.write_paused:
+                self._start_body_timers()  # Only now is the route known, which sets the timeout.
         except ClientError as error:
             self.reject(fields, self.error_reply(error), now)
         if self.early_body is not None and self._request_done:  # The exchange has taken it.
@@ -321,6 +323,8 @@ class Http2Stream(Client):
         elif self._watching_pause:
             self.on_continue_sent()
             exchange.on_request_body_idle()
+        elif self._streaming_rpc and exchange.has_backend and not exchange.awaiting_response:
+            self._start_body_timers()  # The client may be listening. The backend's timeout still applies.
         else:
             self.fail_slow_body(exchange, now)
 
@@ -569,7 +573,9 @@ class Http2Stream(Client):
             self._connection.reset_stream(self.id, code)
 
     def _stall_timeout(self) -> float:
-        return RPC_IDLE_S if self._streaming_rpc else self.listener.timeouts.stall
+        if self._streaming_rpc and self.exchange is not None:
+            return self.exchange.rpc_idle_s
+        return self.listener.timeouts.stall
 
     def _start_body_timers(self) -> None:
         if self._streaming_rpc:

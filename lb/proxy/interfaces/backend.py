@@ -226,6 +226,9 @@ class ResponseSource(BodySink):
     def half_close(self) -> None:
         """Half-close the request side. Reading continues, without timeout extensions."""
 
+    def check_liveness(self, now: float) -> None:
+        """Fail a gRPC call if the backend ignores a PING, as its client would on a direct connection."""
+
     def ensure_dead_peer_detection(self) -> None:
         """Enable TCP keepalive to detect a dead backend, unless the connection has its own checks."""
 

@@ -106,6 +106,15 @@ class ClientExchange(ExchangeBase):
     def is_queued(self) -> bool:
         """Whether the request waits for its turn: in the upstream's queue, or under a rate limit."""
 
+    @property
+    @abstractmethod
+    def rpc_idle_s(self) -> float:
+        """How long the request may be silent in both directions if it is a gRPC or Connect call."""
+
+    @abstractmethod
+    def on_client_ping(self, now: float) -> None:
+        """Handle an HTTP/2 PING, with which a client may be testing whether its server is still alive."""
+
     @abstractmethod
     def on_request_body_idle(self) -> None:
         """Handle a brief pause by the client, which may be waiting for 100 Continue."""

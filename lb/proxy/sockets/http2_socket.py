@@ -17,7 +17,6 @@ WRITE_BATCH_BYTES: Final = 256 * 1024  # bytes written between checks for backpr
 # soon as writing is paused would deadlock two peers that both do so while both send bodies.
 BACKLOG_MAX: Final = 256 * 1024
 QUEUE_LOW: Final = 16 * 1024
-RPC_IDLE_S: Final = 3600.0  # how long a gRPC call may be idle
 BRIEF_PAUSE_S: Final = 0.25  # a shorter pause does not count as slow reading, so windows may grow
 PING_TIMEOUT_S: Final = 20.0  # timeout for a PING acknowledgement
 
