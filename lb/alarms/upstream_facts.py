@@ -36,7 +36,7 @@ def upstreams_in_maintenance(config: Config, registry: Registry) -> set[str]:
             closed |= by_route[name]
         elif not route.path or not all(map(names_acme_challenges, route.path)):
             in_use |= by_route[name]
-    return closed - in_use
+    return set(config.with_tiers(closed)).difference(config.with_tiers(in_use))
 
 
 def upstreams_with_unsampled_clients(config: Config, figures: Figures) -> set[str]:

@@ -235,6 +235,19 @@ def test_upstream_is_in_maintenance_only_if_all_its_routes_are(
     assert closed == ({"store"} if is_closed else set())
 
 
+def test_standby_is_in_maintenance_only_with_all_upstreams_that_fail_over_to_it(
+    admin_api: AdminHarness,
+) -> None:
+    other = '[site.other]\nhost = "other.example"\ntls = false\nbackends = "10.0.0.1:80"\nfailover = "store"'
+    configure(admin_api, SHOP + other)
+    instance = admin_api.instance
+
+    set_maintenance(admin_api, "shop")
+    assert upstreams_in_maintenance(instance.config, instance.store.registry) == set()
+    set_maintenance(admin_api, "shop", "other")
+    assert upstreams_in_maintenance(instance.config, instance.store.registry) == {"store", "other"}
+
+
 def test_message_waits_for_the_end_of_maintenance(
     admin_api: AdminHarness, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
