@@ -46,6 +46,7 @@ WAIT_GRACE_S = 5.0
 # Leases per command. Those of one upstream are never split, because the mass-expiry guard needs to
 # see them together.
 DUE_MAX = 10_000
+ROLLBACK_RETRY_S = 10.0  # Between the attempts to roll back an unconfirmed rollout.
 LOCK_EXPIRIES_MAX = 1_000  # Locks per command.
 
 # (item, seconds after a renewal, initial seconds)
@@ -245,6 +246,10 @@ class LeaderTimers:
         ends = tuple((name, request) for name, request, _ in due)
         by = Actor(member=member, source="lease")
         return EndLocks(by=by, at=at, term=self.term, requests=ends) if ends else None
+
+    def postpone_rollout_expiry(self, command: ExpireRollout, now: float) -> None:
+        """Yield this command again after `ROLLBACK_RETRY_S`, unless the rollout has left its state."""
+        self._rollouts.renew((command.rollout, command.state), ROLLBACK_RETRY_S, now)
 
     def rollout_expiry_command(self, now: float, member: str, at: float) -> ExpireRollout | None:
         """Return the command that ends a rollout that has timed out, or None."""

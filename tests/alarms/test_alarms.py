@@ -200,6 +200,7 @@ def certificate(state: str, error: str | None = None) -> dict[str, Any]:
     [
         ({}, {}, 0),
         ({"error": "no"}, {"reload-failed": "a"}, 1),
+        ({"refused_rollback": "no"}, {"rollback-refused": "a"}, 1),
         ({"on_disk": "invalid: no"}, {"config-invalid": "a"}, 1),
         ({"needs_restart": ("admin.address",)}, {"restart-needed": "a"}, 0),
         ({"upgrade": {"state": "failed", "error": "no", "at": 1}}, {"upgrade-failed": "a"}, 1),

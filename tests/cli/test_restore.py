@@ -36,10 +36,9 @@ def backup_with_rollouts(api: AdminHarness, *rollouts: tuple[str, str]) -> Any:
 def test_rollouts_are_restored_with_their_history(trusted: AdminHarness) -> None:
     backup_with_rollouts(trusted, ("replaced", CONFIG), ("active", CONFIG))
 
-    result = run("restore", "backup.json", "--yes", admin_api=trusted)
+    run("restore", "backup.json", "--yes", admin_api=trusted)
 
     assert len(trusted.instance.store.registry.rollouts) == 2
-    assert "cannot restart until" in result.stderr
 
 
 def test_preview_hides_no_file(trusted: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -153,6 +153,7 @@ async def leader_tasks(
         lambda: 1.0,
         lambda: MemberReport("auto", FEATURE_LEVEL),
         ask_for_links=reach_every_voter,
+        roll_back_unconfirmed=lambda _: None,
     )
     clock = Clock()
     made._loop = cast(asyncio.AbstractEventLoop, clock)

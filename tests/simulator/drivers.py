@@ -129,6 +129,7 @@ class ReplicaHost:
             now,
             lambda: wishes[own],
             ask_for_links=_unknown_links,
+            roll_back_unconfirmed=lambda _: None,
         )
         self.replica.start()
 

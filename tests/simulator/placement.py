@@ -96,6 +96,7 @@ class Host:
             now,
             self.report,
             ask_for_links=cluster.ask_for_links,
+            roll_back_unconfirmed=lambda _: None,
         )
         self.replica.start()
 

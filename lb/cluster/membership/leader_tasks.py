@@ -34,9 +34,9 @@ from lb.registry.expiry_timers import LeaderTimers
 from lb.registry.host_backends import ExpireHosts, expired_hosts
 from lb.registry.members import encode_member_context, find_member
 from lb.registry.places import ExpirePlace
-from lb.registry.rollouts import VoteOnRollout
+from lb.registry.rollouts import ExpireRollout, VoteOnRollout
 from lb.registry.timed_changes import Override, OverrideTimers, iter_overrides
-from lb.registry.values import FEATURE_LEVEL, Actor, Member, VoteMove
+from lb.registry.values import FEATURE_LEVEL, Actor, Member, RolloutState, VoteMove
 from lb.support.aligned_timers import aligned_delay
 from lb.support.tasks import RestartingTasks
 
@@ -67,6 +67,7 @@ class LeaderTasks:
         own_report: Callable[[], MemberReport],
         *,
         ask_for_links: Callable[[Member, frozenset[int]], Awaitable[frozenset[int] | None]],
+        roll_back_unconfirmed: Callable[[ExpireRollout], None],
     ) -> None:
         self._replica = replica
         self._voters = voters
@@ -76,6 +77,7 @@ class LeaderTasks:
         self._reports = reports  # Returns the latest reports of the reachable members, by name.
         self._poll_members = poll_members  # Refreshes those reports.
         self._ask_for_links = ask_for_links  # Returns the voters that a learner reaches, or None if unknown.
+        self._roll_back_unconfirmed = roll_back_unconfirmed  # Validates the previous config, and proposes.
         self._links_due_at = -inf  # The earliest time for the next check of the learners' links.
         self._link_problems: dict[str, str] = {}  # Why each learner got no vote at the last check, by name.
         self._wall = wall
@@ -237,7 +239,11 @@ class LeaderTasks:
             await replica.read_barrier()
             now, wall = self._loop.time(), self._wall()
             for command in timers.expiry_commands(replica.registry, now, self._own_name, wall):
-                await replica.propose(command, timers.term)
+                if isinstance(command, ExpireRollout) and command.state is RolloutState.UNCONFIRMED:
+                    timers.postpone_rollout_expiry(command, now)
+                    self._roll_back_unconfirmed(command)
+                else:
+                    await replica.propose(command, timers.term)
 
     async def _catch_up_loop(self) -> None:
         """Maintain `_is_current`: catch up with the log after startup or loss of the leader."""

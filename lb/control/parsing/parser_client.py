@@ -85,6 +85,10 @@ class ParserClient:
         """
         return await self._parse(ParseRequest(self._path, proposed, at_start))
 
+    async def parse_local_file(self) -> LoadedConfig:
+        """Like `parse`, but ignore the stored rollout."""
+        return await self._parse(ParseRequest(self._path, ignores_rollout=True))
+
     async def parse_for_upgrade(self, written: WrittenConfig | None) -> LoadedConfig:
         """Like `parse`, but load `written`, or else the files, for the new version of an upgrade."""
         return await self._parse(ParseRequest(self._path, for_upgrade=True, written=written))

@@ -76,6 +76,7 @@ class ParseRequest(Message):
         known_digest: The `config_digest` of a config that need not be sent again.
         for_upgrade: Tolerate unusable certificates, because the old version passes on its own.
         written: Passed to `read_and_validate`.
+        ignores_rollout: Parse the config file alone.
     """
 
     path: str
@@ -84,6 +85,7 @@ class ParseRequest(Message):
     known_digest: str = ""
     for_upgrade: bool = False
     written: WrittenConfig | None = None
+    ignores_rollout: bool = False
 
 
 class LoadedConfigJson(TypedDict):
@@ -301,6 +303,8 @@ def parse(
 
 def _rollout_source(request: ParseRequest) -> Callable[[str], rollout.StoredRollout | None]:
     """Return the `rolled_out` argument of `load`."""
+    if request.ignores_rollout:
+        return lambda _: None
     if request.proposed_rollout:
         proposed = rollout.read_rollout_file(Path(request.proposed_rollout))
         return lambda _: proposed

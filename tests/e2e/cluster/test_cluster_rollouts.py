@@ -146,17 +146,22 @@ def upgrade(cluster: Cluster, instance: Instance) -> None:
 def test_upgrade_keeps_a_rollout_and_completes_a_failed_rollback(
     group: MakeGroup, backends: list[Backend]
 ) -> None:
-    cluster = group(config_of(backends[:1]), names="a").start()
-    instance = cluster["a"]
-    id_ = offer(instance, config_of(backends[1:]).replace("{port}", str(instance.port))).json()["id"]
+    cluster = group(config_of(backends[:1]), names="ab", learners="b", token=TOKEN)
+    for each in cluster:
+        each.environ = {"PORT": str(each.port)}
+    leader, instance = cluster.start()
+    id_ = offer(instance, config_of(backends[1:]).replace("{port}", "${PORT}")).json()["id"]
     valid = instance.path.read_text()
     instance.path.write_text("an unfinished edit")
 
     upgrade(cluster, instance)
-    assert rollouts(instance)["members"]["a"] == {"rollout": id_, "problem": ""}
+    assert rollouts(instance)["members"]["b"] == {"rollout": id_, "problem": ""}
 
-    act(instance, id_, "rollback")
-    until(lambda: "invalid TOML" in rollouts(instance)["members"]["a"]["problem"], "the failed rollback")
+    instance.end()  # A reachable member would prevent the rollback.
+    instance.path.write_text(valid + '\n[route.broken]\nupstream = "missing"\n')
+    act(leader, id_, "rollback")
+    instance.start()
+    until(lambda: "missing" in rollouts(instance)["members"]["b"]["problem"], "the failed rollback")
     assert uses_config(instance, f"rollout {id_}")
     instance.path.write_text(valid)
 
