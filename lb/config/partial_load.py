@@ -11,24 +11,23 @@ from collections.abc import Collection, Iterator, Mapping
 from fnmatch import fnmatchcase
 from typing import Any, Final
 
-from lb.config.checks.cross_checks import ConfigErrorAtKey
-from lb.config.files.certificates import check_certificates
 from lb.config.files.error_pages import page_digests, read_error_pages
-from lb.config.files.list_files import check_list_files
 from lb.config.files.secret_files import read_secrets
 from lb.config.load import ConfigErrors, ValidatedFiles, complete_config, read_and_validate
-from lb.config.plugins.discovery import validate_plugins
 from lb.config.plugins.known_code import find_unknown_code
 from lb.config.sections.plugin_sections import iter_plugin_entries
 from lb.config.sections.schema import Config
 from lb.config.source.environment import VARIABLE_REFERENCE
+from lb.config.source.findings import ConfigFinding, errors_in
 from lb.config.source.sources import ConfigFiles
 from lb.config.source.toml_positions import Path
+from lb.config.validation.check_runner import Stage, Subject, run_checks
 from lb.config.validation.validate import (
     build_config_errors,
     is_file_setting,
     is_plugin_file_setting,
     is_secret_setting,
+    iter_file_settings,
     non_empty_strings,
 )
 from lb.config.values.redaction import REDACTED
@@ -193,12 +192,11 @@ def _dump_incomplete(
 ) -> tuple[JsonDict, list[str], dict[str, str]]:
     """Return the dump of a config that cannot be completed, its unreadable files and its `table_files`."""
     config, files = validated.config, validated.files
-    plugins = validate_plugins(config, validated.directory, skipped=unknown_code)
+    plugins = validated.validate_plugins(config, unknown_code)
     findings = [
         *read_secrets(config, files.tree).findings,
-        *check_certificates(config, files.tree, 0.0, {})[0],
         *read_error_pages(config).findings,
-        *check_list_files(plugins.config, at_start=False)[0],
+        *errors_in(run_checks(validated.checks, Stage.FILES_READ, Subject(plugins.config, files))),
     ]
     unreadable = dict(_unreadable_files(validated))
     needed = [file for path, file in unreadable.items() if path[:2] == ("plugins", "dirs")]
@@ -206,14 +204,14 @@ def _dump_incomplete(
         if plugins.problems:
             raise ConfigErrors(map(files.redact_variables, plugins.problems))
         findings += plugins.findings
-    errors: list[ConfigErrorAtKey] = []
+    errors: list[ConfigFinding] = []
     by_owner: dict[Path, list[str]] = {}
-    for path, file in unreadable.items():
+    # A finding has the path of a value as written, or as validated, which includes shared defaults.
+    as_validated = (each for each in iter_file_settings(config, ()) if each[1] in unreadable.values())
+    for path, file in (*unreadable.items(), *as_validated):
         by_owner.setdefault(_owner_of(path), []).append(file)
     for finding in findings:
-        causes = by_owner.get(_owner_of(finding.path)) or [
-            x for x in unreadable.values() if x in finding.message
-        ]
+        causes = by_owner.get(_owner_of(finding.path), [])
         needed += causes
         if not causes:
             errors.append(finding)
@@ -241,6 +239,10 @@ def _unreadable_files(validated: ValidatedFiles) -> Iterator[tuple[Path, str]]:
 
 def _owner_of(path: Path) -> Path:
     """Return the path of a setting, or of the list entry that has it, such as a plugin or a certificate."""
+    is_global = path[:2] == ("plugins", "use")
+    depth = 2 if is_global else 3
+    if (is_global or path[2:3] == ("plugins",)) and len(path) > depth and isinstance(path[depth], str):
+        return (*path[:depth], 0)  # A single entry may be written in place of a list.
     return next((path[: index + 1] for index, part in enumerate(path) if isinstance(part, int)), path)
 
 

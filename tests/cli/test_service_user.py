@@ -229,7 +229,7 @@ def test_variables_come_from_the_service_and_not_from_the_shell(workdir: Path) -
     result = run("check", "-c", str(workdir / "lb.toml"))
     [warning] = result.stderr.splitlines()
     assert result.exit_code == 0
-    assert warning.startswith("warning: listener.more.address: environment variable EMPTY is empty")
+    assert re.match(r"warning: .*:\d+: listener.more.address: environment variable EMPTY is empty", warning)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 
 from config.harness import SMALLEST, ConfigDir
 from lb.config.checks import route_pairs
-from lb.config.checks.cross_checks import LISTED_MAX
+from lb.config.source.findings import LISTED_MAX
 
 OFFICE = 'upstream = "app", plugins = { use = "ip_filter", allow = "10.0.0.0/8" }'
 OPEN = 'upstream = "app"'

@@ -11,7 +11,7 @@ import pytest
 from harness.worker_config import build_worker_config
 from lb.admin.explain.explain import DecodedSnapshot, ExplainRequest, explain_request
 from lb.admin.explain.plugin_dry_run import dry_run_plugins
-from lb.config.checks.cross_checks import collect_warnings
+from lb.config.checks.section_warnings import trusted_proxy_warnings
 from lb.config.load import load
 from lb.config.sections.schema import Config
 from lb.config.source.diagnostics import ConfigErrors
@@ -77,7 +77,10 @@ def test_a_global_proxy_setting_points_to_the_listener(tmp_path: Path, key: str)
 def test_trusting_every_client_causes_a_warning(tmp_path: Path, network: str, warns: bool) -> None:
     config = config_with(tmp_path, f'trusted_proxies = "{network}"')
 
-    assert any("every client a trusted proxy" in each for each in collect_warnings(config)) == warns
+    assert (
+        any("every client a trusted proxy" in each.message for each in trusted_proxy_warnings(config))
+        == warns
+    )
 
 
 def test_a_file_of_proxies_is_enough(tmp_path: Path) -> None:

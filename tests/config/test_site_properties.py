@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from harness.worker_config import build_worker_config
 from lb import model
+from lb.config.check_table import CHECKS
 from lb.config.display.toml_writer import dumps
 from lb.config.source.diagnostics import ConfigErrors
 from lb.config.source.rollout import StoredRollout
@@ -68,7 +69,7 @@ def router_for(site: Table, nested: Table, flat: Table) -> Router | None:
     files = ConfigFiles({})
     files.apply_rollout(StoredRollout(1, "lb.toml", dumps(tree)))  # This needs no file.
     try:
-        config = build_worker_config(validate_config(files, "/"), "a", "lb")
+        config = build_worker_config(validate_config(files, "/", CHECKS), "a", "lb")
     except ConfigErrors:
         return None
     return Router(config.routes, config.listeners, ["app"])

@@ -307,3 +307,17 @@ def test_check_names_the_importer_for_an_nginx_config(tmp_path, start, is_nginx)
     with pytest.raises(ConfigErrors) as errors:
         load(str(tmp_path / "a.conf"), {})
     assert ("lb import nginx" in str(errors.value)) == is_nginx
+
+
+def test_a_confirmation_does_not_depend_on_the_wording_of_a_hint(monkeypatch):
+    monkeypatch.setattr("lb.config.checks.lost_logins._hint", lambda *_: "other words")
+    site, _ = site_of(f"""
+        location /admin/ {{ allow 10.0.0.0/8; deny all; {APP} }}
+        location /admin/open/ {{ {APP} }}""")
+    assert [each["path"] for each in site["route"].values() if "skip" in each] == ["/admin/open/"]
+
+
+def test_only_a_header_that_the_plugin_refuses_is_dropped():
+    _, result = site_of(f"add_header X-* no; add_header X-Kept yes; location / {{ {APP} }}")
+    assert "cannot add its header X-*" in result.text
+    assert "X-Kept" in result.text

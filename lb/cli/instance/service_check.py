@@ -98,14 +98,13 @@ def _load_as_service(
         if checks.findings or validated.files.problems:
             raise build_config_errors(validated.files, checks.findings)
         loaded = load(path, environ, rolled_out=rolled_out, draft=draft)
-        superseded = set(
-            log_file_warnings(loaded.config)
-        )  # `checks` knows which directories systemd creates.
     skipped = [*checks.skipped, *(f"{key} in {unit.name}" for key in _unsupported_settings(unit))]
-    warnings = [*(each for each in loaded.warnings if each not in superseded), *checks.warnings]
-    warnings += address_warnings(unit, loaded.config)
+    # Unlike the loader, `checks` knows which directories systemd creates for the logs.
+    kept = tuple(each for each in loaded.placed_warnings if each.check != log_file_warnings.__name__)
+    warnings = [*checks.warnings, *address_warnings(unit, loaded.config)]
     warnings += (f"the service may still fail, because this check ignores {each}" for each in skipped)
-    return CheckedConfig(replace(loaded, warnings=tuple(warnings)), environ, is_complete=not skipped)
+    loaded = replace(loaded, placed_warnings=kept).with_warnings(*warnings)
+    return CheckedConfig(loaded, environ, is_complete=not skipped)
 
 
 def _report_errors_without_privileges(unit: ServiceUnit, draft: CandidateFile | None) -> None:
@@ -117,7 +116,7 @@ def _report_errors_without_privileges(unit: ServiceUnit, draft: CandidateFile | 
     try:
         read_and_validate(unit.config_path(), environ, draft=draft, run_plugins=False)
     except ConfigErrors as error:
-        if not any("permission denied" in each.message for each in error.problems):
+        if not any(each.cause == "permission-denied" for each in error.problems):
             raise
 
 
@@ -201,13 +200,13 @@ def _environment(environ: Mapping[str, str]) -> Iterator[None]:
 def _for_service(problem: Problem, unit: ServiceUnit, credentials: Path) -> Problem:
     """Rewrite an error so that it names the service's own files."""
     message, hint = problem.message.replace(str(credentials), credentials_path(unit.name)), problem.hint
-    if hint.startswith(UNSET_HINT):
+    if problem.cause == "unset-variable":
         place = next(iter(unit.environment_files()), f"Environment= in {unit.name}")
         message += f" for {unit.name}"
         hint = hint.replace(UNSET_HINT, f"set it in {place} and restart the service")
         if _has_export_line(place):
             hint = f"remove the word `export` in {place}, because systemd ignores such lines, or {hint}"
-    elif message.startswith(credentials_path(unit.name)) and message.endswith("no such file"):
+    elif problem.cause == "missing-file" and credentials_path(unit.name) in message:
         hint = f"add a LoadCredential line for it to {unit.name}, or write the original file's path"
         if str(credentials) not in problem.message:
             hint = "write the directory as ${CREDENTIALS_DIRECTORY}, because it exists only in the service"

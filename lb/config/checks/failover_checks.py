@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from lb.balance.failover import TIERS_MAX
-from lb.config.checks.ineffective import IneffectiveSetting
 from lb.config.sections.runtime_hosts import describe_divided_upstream
 from lb.config.sections.schema import Config
+from lb.config.source.findings import ConfigFinding, error_at_key
 from lb.config.values.value_errors import quote_value
 from lb.model import FASTCGI
 
 
-def find_failover_errors(config: Config) -> Iterator[IneffectiveSetting]:
+def find_failover_errors(config: Config) -> Iterator[ConfigFinding]:
     """Yield the `failover` keys that cannot work. Every name must be defined."""
     divided = {each.divided_upstream: each.site for each in config.route.values() if each.divided_upstream}
     for name, upstream in config.upstream.items():
         if upstream.failover is not None:
             problem = _chain_problem(config, name) or _pair_problem(config, name, upstream.failover, divided)
             if problem is not None:
-                yield IneffectiveSetting(("upstream", name, "failover"), *problem)
+                yield error_at_key(("upstream", name, "failover"), *problem)
 
 
 def _chain_problem(config: Config, name: str) -> tuple[str, str] | None:

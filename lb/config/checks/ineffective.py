@@ -15,15 +15,17 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from functools import partial
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Final
 
 from lb.config.sections.listeners import ListenerLimits
 from lb.config.sections.plugin_sections import PluginEntry, iter_plugin_entries
 from lb.config.sections.schema import Config, Health, Listener, Route, Upstream
 from lb.config.sections.store import parse_store_url
 from lb.config.sections.upstreams import CHECK_TYPES
+from lb.config.source.findings import ConfigFinding, error_at_key, warning
 from lb.config.source.toml_positions import Path
 from lb.config.values.addresses import parse_backend_address
 from lb.config.values.quantities import Size
@@ -62,15 +64,7 @@ _NO_DEFAULTS: Final = Upstream()
 _DEFAULT_UPGRADE: Final = fixed_default(Route.model_fields["upgrade"])
 
 
-class IneffectiveSetting(NamedTuple):
-    """A setting without effect: its key path, the reason and the fix."""
-
-    path: Path
-    message: str
-    hint: str
-
-
-def find_ineffective_settings(config: Config) -> Iterator[IneffectiveSetting]:
+def find_ineffective_settings(config: Config) -> Iterator[ConfigFinding]:
     """Yield the settings that have no effect. The config must be free of other errors."""
     yield from _check_token_store_and_kubernetes(config)
     yield from _check_access_log_fields(config)
@@ -91,20 +85,25 @@ def find_ineffective_settings(config: Config) -> Iterator[IneffectiveSetting]:
             yield from prepend_key_path(("upstream", name), found)
 
 
-def _unused_cache_warnings(config: Config) -> Iterator[str]:
+def _unused_cache_warnings(config: Config) -> Iterator[ConfigFinding]:
     if non_default_keys(config.cache) and not any(route.cache for route in config.route.values()):
-        yield "[cache] is not used, because no route has cache = true"
+        yield warning(("cache",), "[cache] is not used, because no route has cache = true")
     if config.instance.cache_dir and not config.cache.disk:
-        yield "instance.cache_dir is not used, because cache.disk is not set"
+        yield warning(
+            ("instance", "cache_dir"), "instance.cache_dir is not used, because cache.disk is not set"
+        )
     if config.cache.disk and not config.cache.memory:
-        yield "cache.disk is not used, because cache.memory is 0"
+        yield warning(("cache", "disk"), "cache.disk is not used, because cache.memory is 0")
     if not config.cache.memory:  # This turns caching off without a change to each route.
         for name, route in config.route.items():
             if route.cache and "cache" not in route.inherited:
-                yield f"{route.key_path(name)}.cache is not used, because cache.memory is 0"
+                yield warning(
+                    ("route", name, "cache"),
+                    f"{route.key_path(name)}.cache is not used, because cache.memory is 0",
+                )
 
 
-def unused_section_warnings(config: Config) -> Iterator[str]:
+def unused_section_warnings(config: Config) -> Iterator[ConfigFinding]:
     """
     Warn about shared settings that nothing uses at present.
 
@@ -113,22 +112,35 @@ def unused_section_warnings(config: Config) -> Iterator[str]:
     """
     yield from _unused_cache_warnings(config)
     if config.access_log.site_output and not config.site_names():
-        yield "access_log.site_output is not used, because there is no site"
+        yield warning(
+            ("access_log", "site_output"), "access_log.site_output is not used, because there is no site"
+        )
     if config.site_defaults is not None:  # The expansion of sites removes the section.
-        yield "[site_defaults] is not used, because there is no site; it does not apply to flat routes"
+        yield warning(
+            ("site_defaults",),
+            "[site_defaults] is not used, because there is no site; it does not apply to flat routes",
+        )
     certificates = (each for listener in config.listener.values() for each in listener.tls)
     if non_default_keys(config.acme) and not any(each.uses_acme for each in certificates):
-        yield '[acme] is not used, because no listener has tls = { acme = ["example.com"] }'
+        yield warning(
+            ("acme",), '[acme] is not used, because no listener has tls = { acme = ["example.com"] }'
+        )
     if config.cluster is not None and config.cluster.store is not None:
         for key in non_default_keys(config.cluster, "role", "voters", "election"):
-            yield f"cluster.{key} is not used while cluster.store is set, because the members do not vote"
+            yield warning(
+                ("cluster", key),
+                f"cluster.{key} is not used while cluster.store is set, because the members do not vote",
+            )
     catch_all = {name: route for name, route in config.route.items() if _matches_everything(route)}
     for name, listener in config.listener.items():
         implied = [name] if listener.protocol != TCP else []  # The listeners of a route that names none.
         routes = [key for key, route in catch_all.items() if name in (route.listener or implied)]
         if routes and listener.upstream not in (None, *catch_all[routes[0]].upstream_names()):
             winner = catch_all[routes[0]].key_path(routes[0])
-            yield f"listener.{name}.upstream is not used, because {winner} matches every request"
+            yield warning(
+                ("listener", name, "upstream"),
+                f"listener.{name}.upstream is not used, because {winner} matches every request",
+            )
 
 
 def _matches_everything(route: Route) -> bool:
@@ -138,14 +150,14 @@ def _matches_everything(route: Route) -> bool:
     return not any(conditions)
 
 
-def prepend_key_path(prefix: Path, found: Iterable[IneffectiveSetting]) -> Iterator[IneffectiveSetting]:
+def prepend_key_path(prefix: Path, found: Iterable[ConfigFinding]) -> Iterator[ConfigFinding]:
     """Prepend the key path of a table to the findings about its keys."""
-    return (each._replace(path=(*prefix, *each.path)) for each in found)
+    return (replace(each, path=(*prefix, *each.path)) for each in found)
 
 
-def no_effect_finding(key: str, reason: str, hint: str = _REMOVE) -> IneffectiveSetting:
+def no_effect_finding(key: str, reason: str, hint: str = _REMOVE) -> ConfigFinding:
     """Describe a dotted key that has no effect. `reason` continues "KEY has no effect"."""
-    return IneffectiveSetting(tuple(key.split(".")), f"{key} has no effect {reason}", hint)
+    return error_at_key(tuple(key.split(".")), f"{key} has no effect {reason}", hint)
 
 
 def non_default_keys(section: Section, *keys: str) -> list[str]:
@@ -154,16 +166,16 @@ def non_default_keys(section: Section, *keys: str) -> list[str]:
     return [key for key in keys or fields if getattr(section, key) != fixed_default(fields[key])]
 
 
-def _check_token_store_and_kubernetes(config: Config) -> Iterator[IneffectiveSetting]:
+def _check_token_store_and_kubernetes(config: Config) -> Iterator[ConfigFinding]:
     for index, token in enumerate(config.admin.tokens):
         if token.role != "register" and non_default_keys(token, "weight_max"):
-            yield IneffectiveSetting(
+            yield error_at_key(
                 ("admin", "tokens", index, "weight_max"),
                 f"weight_max has no effect on a token with role {token.role}",
                 'remove it, or set role = "register"',
             )
         if not token.sites and non_default_keys(token, "hosts_max"):
-            yield IneffectiveSetting(
+            yield error_at_key(
                 ("admin", "tokens", index, "hosts_max"),
                 "hosts_max has no effect on a token without sites",
                 'remove it, or set role = "register" and sites',
@@ -172,7 +184,7 @@ def _check_token_store_and_kubernetes(config: Config) -> Iterator[IneffectiveSet
     if cluster is not None and cluster.store and (cluster.store_password or cluster.store_password_file):
         store = parse_store_url(cluster.store)
         if not store.user and store.kind != "redis":  # Redis has a default user.
-            yield IneffectiveSetting(
+            yield error_at_key(
                 ("cluster", "store"),
                 f"the store password has no effect, because the {store.kind} URL has no user name",
                 f'add the user, as in "{store.kind}://accord@{store.servers[0]}"',
@@ -190,7 +202,7 @@ def _logged_headers(config: Config) -> set[str]:
     return {header for _, _, header in parse_template(log.format)}
 
 
-def _check_access_log_fields(config: Config) -> Iterator[IneffectiveSetting]:
+def _check_access_log_fields(config: Config) -> Iterator[ConfigFinding]:
     log = config.access_log
     if log.fields and log.format != "json":
         yield no_effect_finding(
@@ -199,19 +211,19 @@ def _check_access_log_fields(config: Config) -> Iterator[IneffectiveSetting]:
     for index, field in enumerate(log.fields):
         if field in FIELDS and DEFAULT_FIELDS in log.fields:
             message = f'{quote_value(field)} is already one of the "default" fields'
-            yield IneffectiveSetting(("access_log", "fields", index), message, "remove it")
+            yield error_at_key(("access_log", "fields", index), message, "remove it")
     for index, name in enumerate(log.reveal):
         path = ("access_log", "reveal", index)
         if name in log.redact:
-            yield IneffectiveSetting(path, f"{quote_value(name)} is also in redact", "remove one of them")
+            yield error_at_key(path, f"{quote_value(name)} is also in redact", "remove one of them")
         elif name.partition(":")[0] == WHOLE_QUERY:
             if reason := _why_not_revealed(name, log.redact, log.reveal):
-                yield IneffectiveSetting(path, f"{quote_value(name)} {reason}", "remove it")
+                yield error_at_key(path, f"{quote_value(name)} {reason}", "remove it")
         elif not Redaction(()).hides(name):
-            yield IneffectiveSetting(path, f"{quote_value(name)} is not masked by default", "remove it")
+            yield error_at_key(path, f"{quote_value(name)} is not masked by default", "remove it")
         elif name not in _logged_headers(config):
             hint = f'add "header:{name}" to access_log.fields or to the template'
-            yield IneffectiveSetting(path, f"the header {quote_value(name)} is not logged", hint)
+            yield error_at_key(path, f"the header {quote_value(name)} is not logged", hint)
 
 
 def _why_not_revealed(entry: str, redact: list[str], reveal: list[str]) -> str:
@@ -228,7 +240,7 @@ def _why_not_revealed(entry: str, redact: list[str], reveal: list[str]) -> str:
     )
 
 
-def _check_site_logs(config: Config) -> Iterator[IneffectiveSetting]:
+def _check_site_logs(config: Config) -> Iterator[ConfigFinding]:
     log = config.access_log
     if log.site_output and log.output == "off":
         hint = 'remove one of them; to log only the requests of sites, set output = "/dev/null"'
@@ -238,22 +250,22 @@ def _check_site_logs(config: Config) -> Iterator[IneffectiveSetting]:
         file = str(log.site_output).replace(SITE_PLACEHOLDER, site)
         if os.path.normpath(file) in others:
             message = f"the log of site {quote_value(site)} would be {file}, which is already another log"
-            yield IneffectiveSetting(("access_log", "site_output"), message, "rename the site or the file")
+            yield error_at_key(("access_log", "site_output"), message, "rename the site or the file")
 
 
-def _check_access_log_redact(config: Config) -> Iterator[IneffectiveSetting]:
+def _check_access_log_redact(config: Config) -> Iterator[ConfigFinding]:
     """Find log fields in `redact`, which would be taken for header names and still be logged."""
     headers = _logged_headers(config) | {"query", *HEADER_FIELDS.values()}
     for index, name in enumerate(map(str.lower, config.access_log.redact)):
         if name.startswith("query:") and "query" in config.access_log.redact:
-            yield IneffectiveSetting(
+            yield error_at_key(
                 ("access_log", "redact", index),
                 f'{quote_value(name)} has no effect, because "query" masks the whole query string',
                 "remove one of them",
             )
         elif name in TEMPLATE_FIELDS and name not in headers:
             hint = "to omit this field, list the others in access_log.fields, or use a template without it"
-            yield IneffectiveSetting(
+            yield error_at_key(
                 ("access_log", "redact", index),
                 f'{quote_value(name)} is a field of the access log, but only "query" and headers can be'
                 " redacted",
@@ -261,7 +273,7 @@ def _check_access_log_redact(config: Config) -> Iterator[IneffectiveSetting]:
             )
 
 
-def _check_listener(listener: Listener) -> Iterator[IneffectiveSetting]:
+def _check_listener(listener: Listener) -> Iterator[ConfigFinding]:
     limits = listener.limits
     if limits.request_line_size > max(limits.header_size, ListenerLimits().request_line_size):
         yield no_effect_finding(
@@ -283,7 +295,7 @@ def _check_listener(listener: Listener) -> Iterator[IneffectiveSetting]:
     if listener.trusted_proxies_file:
         trusted.add(False)  # A file lists only IP networks.
     if listener.proxy_protocol and trusted.isdisjoint(on_unix):
-        yield IneffectiveSetting(
+        yield error_at_key(
             ("trusted_proxies",),
             "no client of this listener can match trusted_proxies, so proxy_protocol rejects every"
             " connection",
@@ -291,7 +303,7 @@ def _check_listener(listener: Listener) -> Iterator[IneffectiveSetting]:
         )
 
 
-def _check_route_and_plugins(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
+def _check_route_and_plugins(route: Route, config: Config) -> Iterator[ConfigFinding]:
     for each in _check_route(route, config):
         if each.path[0] not in route.inherited:
             yield each
@@ -301,7 +313,7 @@ def _check_route_and_plugins(route: Route, config: Config) -> Iterator[Ineffecti
             yield from prepend_key_path(("plugins", index), _check_strip_prefix(index, route, config))
 
 
-def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
+def _check_route(route: Route, config: Config) -> Iterator[ConfigFinding]:
     upstreams = config.destinations(route)
     has_upgrades = route.upgrade not in ([], _DEFAULT_UPGRADE)
     if not upstreams:
@@ -330,7 +342,7 @@ def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
                 )
 
 
-def _check_trace_plugin_endpoint(entry: PluginEntry) -> Iterator[IneffectiveSetting]:
+def _check_trace_plugin_endpoint(entry: PluginEntry) -> Iterator[ConfigFinding]:
     """Check what a plugin cannot check itself, because it does not see which keys were written."""
     settings = entry.settings
     if entry.use == "trace" and "endpoint" not in settings:  # An empty one turns exporting off.
@@ -340,7 +352,7 @@ def _check_trace_plugin_endpoint(entry: PluginEntry) -> Iterator[IneffectiveSett
                 yield no_effect_finding(key, "without an endpoint to export spans to", hint)
 
 
-def _check_route_plugin(entry: PluginEntry, route: Route, config: Config) -> Iterator[IneffectiveSetting]:
+def _check_route_plugin(entry: PluginEntry, route: Route, config: Config) -> Iterator[ConfigFinding]:
     """Check a built-in plugin against the route that it is on."""
     upstreams = [config.upstream[name] for name in config.destinations(route)]
     # A rewrite also has an effect through later plugins, and through the redirects that it reverses.
@@ -349,11 +361,11 @@ def _check_route_plugin(entry: PluginEntry, route: Route, config: Config) -> Ite
     )
     replaces_host = upstreams and all(each.host_header != "preserve" for each in upstreams)
     if entry.traits.chooses_backend and not upstreams:
-        yield IneffectiveSetting(
+        yield error_at_key(
             (), f"the {entry.use} plugin has no effect on a route without an upstream", _REMOVE
         )
     elif only_rewrites and route.respond is not None:
-        yield IneffectiveSetting(
+        yield error_at_key(
             (),
             "the rewrite plugin has no effect on a fixed response",
             "remove it; to redirect to a rewritten path, use the redirect plugin",
@@ -364,7 +376,7 @@ def _check_route_plugin(entry: PluginEntry, route: Route, config: Config) -> Ite
         )
 
 
-def _check_strip_prefix(index: int, route: Route, config: Config) -> Iterator[IneffectiveSetting]:
+def _check_strip_prefix(index: int, route: Route, config: Config) -> Iterator[ConfigFinding]:
     """Find a `strip_prefix`, in the route's plugin at `index`, that no request of the route has."""
     entry = route.plugins[index]
     written = entry.settings.get("strip_prefix")
@@ -406,11 +418,11 @@ def _canonical_url_prefix(path: str) -> str:
 
 
 @cached_per_section
-def _upstream_findings(upstream: Upstream, defaults: Upstream) -> tuple[IneffectiveSetting, ...]:
+def _upstream_findings(upstream: Upstream, defaults: Upstream) -> tuple[ConfigFinding, ...]:
     return (*_check_upstream(upstream, defaults), *_check_upstream_tls(upstream, defaults))
 
 
-def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:
+def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[ConfigFinding]:
     own = partial(overridden_keys, upstream, defaults)
     for key in own("hash_by", "hash_load_factor") if upstream.balance != "hash" else ():
         yield no_effect_finding(key, f'with balance = "{upstream.balance}"', 'add balance = "hash"')
@@ -442,7 +454,7 @@ def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffect
         yield from _check_health(upstream, upstream.health, own_keys, has_defaults=bool(defaults.health))
 
 
-def _check_retries(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:
+def _check_retries(upstream: Upstream, defaults: Upstream) -> Iterator[ConfigFinding]:
     own = partial(overridden_keys, upstream, defaults)
     retries = upstream.retries
     for key, is_on in (
@@ -457,7 +469,7 @@ def _check_retries(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffecti
             )
 
 
-def _check_queue(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:
+def _check_queue(upstream: Upstream, defaults: Upstream) -> Iterator[ConfigFinding]:
     if upstream.limits.wait_for_backend:
         if not upstream.limits.queue:
             yield no_effect_finding("limits.wait_for_backend", "with queue = 0", "remove one of them")
@@ -471,7 +483,7 @@ def _check_queue(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffective
             )
 
 
-def _check_upstream_tls(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:
+def _check_upstream_tls(upstream: Upstream, defaults: Upstream) -> Iterator[ConfigFinding]:
     """Find TLS settings for backends that all use plain HTTP. An empty upstream may get any backend."""
     keys = overridden_keys(upstream, defaults, "tls.verify", "tls.ca", "tls.server_name", "tls.cert")
     checks_use_tls = upstream.health is not None and upstream.health.active and upstream.health.tls
@@ -488,7 +500,7 @@ def _check_upstream_tls(upstream: Upstream, defaults: Upstream) -> Iterator[Inef
 
 def _check_health(
     upstream: Upstream, health: Health, own_keys: list[str], *, has_defaults: bool
-) -> Iterator[IneffectiveSetting]:
+) -> Iterator[ConfigFinding]:
     if not health.active:
         if own_keys or not has_defaults:
             hint = 'add path = "/healthz", or type = "tcp"'

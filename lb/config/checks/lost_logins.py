@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import chain
 
-from lb.config.checks.ineffective import IneffectiveSetting
 from lb.config.checks.pattern_edges import are_disjoint
 from lb.config.checks.protection import access_checks, access_control, check_key, entries_named, own_checks
 from lb.config.checks.route_nesting import RouteNesting
 from lb.config.checks.route_pairs import TooManyComparisonsError, overriding_pairs
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.schema import Route
+from lb.config.source.findings import ConfigFinding, Fix, error_at_key
 from lb.config.values.value_errors import quote_value
 from lb.http.routes.match import CLIENT_AUTH
 
 
-def find_lost_logins(nesting: RouteNesting) -> Iterator[IneffectiveSetting]:
+def find_lost_logins(nesting: RouteNesting) -> Iterator[ConfigFinding]:
     """Yield an error for each such check, and for each name in a flat route's `skip` that skips nothing."""
     guards = [each for each in nesting.paths() if own_checks(each.route)]
     config, routes = nesting.config, nesting.routes
@@ -42,20 +42,24 @@ def find_lost_logins(nesting: RouteNesting) -> Iterator[IneffectiveSetting]:
             yield from _unused_names(name, route, [nesting.routes[each] for each in outranked.get(name, ())])
 
 
-def _lost_checks(nesting: RouteNesting, name: str, guards: dict[str, bool]) -> Iterator[IneffectiveSetting]:
+def _lost_checks(nesting: RouteNesting, name: str, guards: dict[str, bool]) -> Iterator[ConfigFinding]:
     route = nesting.routes[name]
     lost = {guard: lost_entries(nesting.routes[guard], route) for guard in guards}
     skipped = {id(each) for each in _skipped(nesting, route, list(chain.from_iterable(lost.values())))}
     for guard in (each for each, overlaps in guards.items() if overlaps):
         problem = f"this route takes requests from {guard if route.site else f'route.{guard}'}, without"
         for entry in (each for each in lost[guard] if id(each) not in skipped):
-            yield IneffectiveSetting(
-                ("route", name), f"{problem} its {entry.use} plugin", _hint(entry, route)
+            yield error_at_key(
+                ("route", name),
+                f"{problem} its {entry.use} plugin",
+                _hint(entry, route),
+                Fix("skip", entry.id or entry.use),
             )
         if nesting.routes[guard].client_auth == "require" and not _decides_on_certificates(route):
             confirmation = 'client_auth = "none"' if route.site else 'skip = "client_auth"'
             hint = f'add client_auth = "require", or confirm it with {confirmation}'
-            yield IneffectiveSetting(("route", name), f"{problem} requiring a client certificate", hint)
+            fix = None if route.site else Fix("skip", CLIENT_AUTH)
+            yield error_at_key(("route", name), f"{problem} requiring a client certificate", hint, fix)
 
 
 def lost_entries(guard: Route, route: Route) -> list[PluginEntry]:
@@ -91,7 +95,7 @@ def _hint(lost: PluginEntry, route: Route) -> str:
     return f"repeat the plugin here, or confirm it with {skip}"
 
 
-def _unused_names(name: str, route: Route, guards: list[Route]) -> Iterator[IneffectiveSetting]:
+def _unused_names(name: str, route: Route, guards: list[Route]) -> Iterator[ConfigFinding]:
     entries = (each for guard in guards for each in access_control(guard.plugins))
     used = {known for each in entries for known in (each.id, each.use)}
     if route.client_auth != "require" and any(each.client_auth == "require" for each in guards):
@@ -99,4 +103,4 @@ def _unused_names(name: str, route: Route, guards: list[Route]) -> Iterator[Inef
     for wanted in sorted(set(route.skip) - used):
         message = f"skip has no effect, because this route overrides no route with {quote_value(wanted)}"
         hint = "remove it; global and listener plugins cannot be skipped"
-        yield IneffectiveSetting(("route", name, "skip"), message, hint)
+        yield error_at_key(("route", name, "skip"), message, hint)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.sections.plugin_sections import PluginEntry, iter_plugin_entries
 from lb.config.sections.schema import Config
+from lb.config.source.findings import ConfigFinding
 from lb.telemetry.access_log_format import Redaction, is_url_header, logged_response_headers
 from lb.telemetry.query_mask import WHOLE_QUERY
 
@@ -18,13 +18,13 @@ _IGNORED_VALUES: Final = (
 )
 
 
-def find_leaking_placeholders(config: Config) -> Iterator[ConfigErrorAtKey]:
+def find_leaking_placeholders(config: Config) -> Iterator[ConfigFinding]:
     """Yield the errors of a config whose plugin entries have been validated."""
     yield from _reaching_the_cache(config)
     yield from _reaching_the_log(config)
 
 
-def _reaching_the_cache(config: Config) -> Iterator[ConfigErrorAtKey]:
+def _reaching_the_cache(config: Config) -> Iterator[ConfigFinding]:
     for name, route in config.route.items():
         if route.cache is None or not (route.cache.ignore_query or route.cache.ignore_cookies):
             continue
@@ -33,7 +33,7 @@ def _reaching_the_cache(config: Config) -> Iterator[ConfigErrorAtKey]:
         sent = " ".join(value for _, value in _written_headers(entries, "request"))
         for key, placeholder in _IGNORED_VALUES:
             if getattr(route.cache, key) and placeholder in sent:
-                yield ConfigErrorAtKey(
+                yield ConfigFinding(
                     ("route", name, "cache", key),
                     f"the headers plugin sends {placeholder} to the backend despite cache.{key}, so one"
                     " client's values could appear in everybody's cached page",
@@ -41,7 +41,7 @@ def _reaching_the_cache(config: Config) -> Iterator[ConfigErrorAtKey]:
                 )
 
 
-def _reaching_the_log(config: Config) -> Iterator[ConfigErrorAtKey]:
+def _reaching_the_log(config: Config) -> Iterator[ConfigFinding]:
     log = config.access_log
     redaction = Redaction(log.redact, log.reveal)
     masks_queries = redaction.query.entries or WHOLE_QUERY not in redaction.query.revealed
@@ -51,7 +51,7 @@ def _reaching_the_log(config: Config) -> Iterator[ConfigErrorAtKey]:
             is_url = is_url_header(name) and "{query}" not in value.partition("?")[0]
             is_masked = is_url or redaction.hides(name)
             if name in logged and not is_masked and ("{target}" in value or "{query}" in value):
-                yield ConfigErrorAtKey(
+                yield ConfigFinding(
                     (*path, "response"),
                     f"the access log has the header {name}, which would show the query without masking it",
                     f'add "{name}" to access_log.redact',

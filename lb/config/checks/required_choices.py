@@ -7,24 +7,25 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from lb.config.checks.ineffective import IneffectiveSetting, overridden_keys
+from lb.config.checks.ineffective import overridden_keys
 from lb.config.checks.tcp_checks import BALANCING_KEYS
 from lb.config.sections.plugin_sections import iter_plugin_entries
 from lb.config.sections.schema import Config, Route, Upstream
+from lb.config.source.findings import ConfigFinding, error_at_key
 from lb.config.values.addresses import parse_backend_address
 from lb.http.routes.route_patterns import host_matches
 
 _TARGET_HOST: Final = re.compile(r"(?:https?|\{scheme\})://(\[[^]]*\]|(?:\{host\}|[^/:?#{])+)")
 
 
-def find_missing_choices(config: Config) -> Iterator[IneffectiveSetting]:
+def find_missing_choices(config: Config) -> Iterator[ConfigFinding]:
     """Yield an error for each such setting. The config must be otherwise valid, except for its plugins."""
     yield from _check_tokens(config)
     yield from _check_databases(config)
     for path, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
         settings = entry.settings if entry.use in ("jwt", "redirect") else {}
         if entry.use == "jwt" and settings.get("jwks_url") and "issuer" not in settings:
-            yield IneffectiveSetting(
+            yield error_at_key(
                 (*path, "jwks_url"),
                 "jwks_url requires issuer, because a provider may sign other tenants' tokens with these keys",
                 'add issuer = "https://login.example.com" with the iss claim of your tokens, or issuer = []'
@@ -33,7 +34,7 @@ def find_missing_choices(config: Config) -> Iterator[IneffectiveSetting]:
         elif entry.use == "redirect" and isinstance(to := settings.get("to"), str):
             route = config.route[str(path[1])] if path[0] == "route" else None
             if _loses_query(to) and _leaves_host(to, route):
-                yield IneffectiveSetting(
+                yield error_at_key(
                     (*path, "to"),
                     "this redirect takes the path to another host but drops the query, which breaks links",
                     f"write to = {_with_query(to, '?{query}')} to keep it, or to = {_with_query(to, '?')} to"
@@ -41,10 +42,10 @@ def find_missing_choices(config: Config) -> Iterator[IneffectiveSetting]:
                 )
 
 
-def _check_tokens(config: Config) -> Iterator[IneffectiveSetting]:
+def _check_tokens(config: Config) -> Iterator[ConfigFinding]:
     for index, token in enumerate(config.admin.tokens):
         if token.upstreams and "networks" not in token.model_fields_set:
-            yield IneffectiveSetting(
+            yield error_at_key(
                 ("admin", "tokens", index, "upstreams"),
                 f"token {token.name} has no networks, so it can publish almost any server that Accord can"
                 " reach",
@@ -53,7 +54,7 @@ def _check_tokens(config: Config) -> Iterator[IneffectiveSetting]:
             )
 
 
-def _check_databases(config: Config) -> Iterator[IneffectiveSetting]:
+def _check_databases(config: Config) -> Iterator[ConfigFinding]:
     tcp, http = config.upstreams_by_use()
     for name, upstream in config.upstream.items():
         if (
@@ -61,7 +62,7 @@ def _check_databases(config: Config) -> Iterator[IneffectiveSetting]:
             and config.cluster
             and "without_quorum" not in upstream.model_fields_set
         ):
-            yield IneffectiveSetting(
+            yield error_at_key(
                 ("upstream", name, "primary"),
                 'primary = "elect" requires without_quorum in a cluster, because an isolated member would'
                 " elect a primary of its own, and two servers would take writes",
@@ -74,7 +75,7 @@ def _check_databases(config: Config) -> Iterator[IneffectiveSetting]:
             if "panic_threshold" in replaced and not (upstream.panic_threshold or "health.close" in replaced):
                 replaced.remove("panic_threshold")  # It is the default of this check.
             instead = f" in place of {' and '.join(replaced)}" if replaced else ""
-            yield IneffectiveSetting(
+            yield error_at_key(
                 ("upstream", name, "health"),
                 "a Redis check requires primary, because a former master still passes it after a failover,"
                 " and the writes that it gets are lost",

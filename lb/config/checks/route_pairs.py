@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from lb.config.checks.ineffective import IneffectiveSetting
 from lb.config.checks.protection import access_checks, own_checks
 from lb.config.checks.route_index import Checks, RouteIndex, Scope, scopes_of
 from lb.config.checks.route_models import RoutePath, paths_of
 from lb.config.checks.route_overlap import may_share_requests
 from lb.config.sections.schema import Config, Route
+from lb.config.source.findings import ConfigFinding, error_at_key
 from lb.http.routes.route_patterns import host_matches
 
 COMPARISONS_MAX: Final = 200_000  # Pairs of routes, so that thousands on one host still load quickly.
@@ -22,10 +22,10 @@ class TooManyComparisonsError(Exception):
     def __init__(self, guard: RoutePath) -> None:
         self.guard = guard
 
-    def finding(self) -> IneffectiveSetting:
+    def finding(self) -> ConfigFinding:
         """Return the config error for a check that must be complete."""
         message = f"checking that no route avoids this one would take over {COMPARISONS_MAX:,} comparisons"
-        return IneffectiveSetting(("route", self.guard.name), message, "list several paths in each route")
+        return error_at_key(("route", self.guard.name), message, "list several paths in each route")
 
 
 def overriding_pairs(

@@ -6,12 +6,12 @@ import json
 import os
 from collections.abc import Iterator
 
-from lb.config.checks.ineffective import IneffectiveSetting
 from lb.config.checks.route_nesting import RouteNesting, is_other_site
 from lb.config.sections.schema import Config, Route
+from lb.config.source.findings import ConfigFinding, error_at_key
 
 
-def find_unrestricted_php_sites(nesting: RouteNesting) -> Iterator[IneffectiveSetting]:
+def find_unrestricted_php_sites(nesting: RouteNesting) -> Iterator[ConfigFinding]:
     """
     Yield an error for each public route without `fastcgi.scripts` for an application that has them elsewhere.
 
@@ -34,7 +34,7 @@ def find_unrestricted_php_sites(nesting: RouteNesting) -> Iterator[IneffectiveSe
             continue
         owners = (each for key in _applications(config, route) for each in restricted.get(key, ()))
         if owner := next((each for each in owners if is_other_site(route, mounts[each])), ""):
-            yield IneffectiveSetting(
+            yield error_at_key(
                 ("route", name),
                 f"{route.key_path(name)} has the same directory as {mounts[owner].key_path(owner)} but not"
                 " its fastcgi.scripts, so it would run the scripts that are not listed there",

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from typing import Final
 
 from lb.config.checks.ineffective import (
-    IneffectiveSetting,
     no_effect_finding,
     non_default_keys,
     overridden_keys,
     prepend_key_path,
 )
 from lb.config.sections.schema import Config, Listener, Route, Upstream
+from lb.config.source.findings import ConfigFinding, error_at_key, warning
 from lb.config.values.addresses import parse_backend_address, parse_listen_address
 from lb.config.values.value_errors import quote_value
 from lb.model import FOLLOW, PRIMARY_UPSTREAMS_MAX, STOP, TCP
@@ -40,7 +40,7 @@ BALANCING_KEYS: Final = ("balance", "slow_start", "outlier", "panic_threshold", 
 USE_ALLOW: Final = 'to restrict clients, use allow = ["10.0.0.0/8"]'
 
 
-def find_tcp_errors(config: Config) -> Iterator[IneffectiveSetting]:
+def find_tcp_errors(config: Config) -> Iterator[ConfigFinding]:
     """Yield the settings that cannot work with, or without, TCP. The config must be otherwise valid."""
     for name, listener in config.listener.items():
         yield from prepend_key_path(("listener", name), _check_listener(name, listener, config))
@@ -64,19 +64,20 @@ def find_tcp_errors(config: Config) -> Iterator[IneffectiveSetting]:
     yield from _check_loops(config)
 
 
-def tcp_warnings(config: Config) -> Iterator[str]:
+def tcp_warnings(config: Config) -> Iterator[ConfigFinding]:
     """Warn about primaries that stop more easily than a reader of the config might expect."""
     cluster = config.cluster
     if cluster is not None and cluster.store is None and min(len(cluster.members), cluster.voters) == 2:
         for name, upstream in config.upstream.items():
             if upstream.primary and upstream.without_quorum == STOP:
-                yield (
+                yield warning(
+                    ("upstream", name, "without_quorum"),
                     f'upstream.{name} has without_quorum = "stop" in a cluster of two voters, so the loss of'
-                    " either one stops its connections on both; add a third voter"
+                    " either one stops its connections on both; add a third voter",
                 )
 
 
-def _check_listener(name: str, listener: Listener, config: Config) -> Iterator[IneffectiveSetting]:
+def _check_listener(name: str, listener: Listener, config: Config) -> Iterator[ConfigFinding]:
     if listener.protocol != TCP:
         if listener.allow:
             hint = "use the ip_filter plugin for requests, and allow on each passthrough route"
@@ -98,7 +99,7 @@ def _check_listener(name: str, listener: Listener, config: Config) -> Iterator[I
         )
     has_routes = any(name in route.listener for route in config.route.values())
     if config.route and not has_routes and listener.upstream is None:
-        yield IneffectiveSetting(
+        yield error_at_key(
             (),
             f"listener {quote_value(name)} has no upstream, and a route applies to a TCP listener only if"
             " it names the listener",
@@ -106,7 +107,7 @@ def _check_listener(name: str, listener: Listener, config: Config) -> Iterator[I
         )
 
 
-def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
+def _check_route(route: Route, config: Config) -> Iterator[ConfigFinding]:
     kind = "a passthrough route" if route.passthrough else "a route of a TCP listener"
     reason = f"on {kind}, because its connections are not parsed as HTTP"
     defaults = Route(upstream="any")
@@ -118,26 +119,26 @@ def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
     yield from _check_route_listeners(route, config)
 
 
-def _check_route_listeners(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
+def _check_route_listeners(route: Route, config: Config) -> Iterator[ConfigFinding]:
     if not route.listener:
         hint = 'add the listener on which these connections arrive, as in listener = "secure"'
-        yield IneffectiveSetting(("passthrough",), "a passthrough route requires listener", hint)
+        yield error_at_key(("passthrough",), "a passthrough route requires listener", hint)
     for name in route.listener:
         listener = config.listener[name]
         if listener.protocol != TCP and not route.passthrough:
             message = f"a route cannot apply to both a TCP listener and the HTTP listener {quote_value(name)}"
-            yield IneffectiveSetting(("listener",), message, "use a separate route for each protocol")
+            yield error_at_key(("listener",), message, "use a separate route for each protocol")
         elif listener.protocol != TCP and not listener.tls:
             message = f"listener {quote_value(name)} serves plain HTTP, so it has no TLS to pass through"
-            yield IneffectiveSetting(("passthrough",), message, 'add tls or protocol = "tcp" to the listener')
+            yield error_at_key(("passthrough",), message, 'add tls or protocol = "tcp" to the listener')
         elif route.passthrough and listener.client_auth != "none":
             message = f"passthrough would bypass the client_auth of listener {quote_value(name)}"
-            yield IneffectiveSetting(("passthrough",), message, "use a separate listener for this route")
+            yield error_at_key(("passthrough",), message, "use a separate listener for this route")
 
 
 def _check_upstream(
     upstream: Upstream, defaults: Upstream, *, for_tcp: bool, for_http: bool
-) -> Iterator[IneffectiveSetting]:
+) -> Iterator[ConfigFinding]:
     if for_tcp and upstream.balance == "hash" and upstream.hash_by != "client_ip":
         yield no_effect_finding("hash_by", "on TCP connections, which use this upstream", 'use "client_ip"')
     if for_tcp and not for_http:
@@ -148,7 +149,7 @@ def _check_upstream(
     if upstream.health is None or not upstream.health.close or upstream.primary:
         return
     if for_tcp and upstream.panic_threshold:
-        yield IneffectiveSetting(
+        yield error_at_key(
             ("health", "close"),
             "health.close conflicts with panic mode, which sends new connections to unhealthy backends",
             'add panic_threshold = "0%" to the upstream',
@@ -167,28 +168,28 @@ def _asks_for_zone_preference(upstream: Upstream, defaults: Upstream) -> bool:
     return upstream.prefer_zone and is_own and not is_complete
 
 
-def _check_primary(upstream: Upstream, defaults: Upstream, *, for_http: bool) -> Iterator[IneffectiveSetting]:
+def _check_primary(upstream: Upstream, defaults: Upstream, *, for_http: bool) -> Iterator[ConfigFinding]:
     if not upstream.primary:
         if overridden_keys(upstream, defaults, "without_quorum"):
             yield no_effect_finding("without_quorum", "without primary", "add primary, or remove it")
         return
     check = upstream.health
     if check is None or not check.active:
-        yield IneffectiveSetting(
+        yield error_at_key(
             ("primary",),
             "primary requires an active health check, which decides when another backend takes over",
             'add one, as in health = { path = "/primary", port = 8008 } or health = { type = "redis" }',
         )
         return
     if upstream.primary == FOLLOW and check.type == "tcp" and check.body is None:
-        yield IneffectiveSetting(
+        yield error_at_key(
             ("primary",),
             'primary = "follow" requires a check that only the primary passes, but every server with an open'
             " port passes this one",
             'check the role, or use primary = "elect" if every backend can take writes',
         )
     if for_http:
-        yield IneffectiveSetting(
+        yield error_at_key(
             ("primary",),
             "primary applies only to TCP connections, but this upstream also gets HTTP requests",
             'use it only on listeners with protocol = "tcp" and on passthrough routes',
@@ -197,10 +198,10 @@ def _check_primary(upstream: Upstream, defaults: Upstream, *, for_http: bool) ->
         yield no_effect_finding(key, "with primary, because only the agreed backend has connections")
 
 
-def _check_uses_of_primaries(config: Config) -> Iterator[IneffectiveSetting]:
+def _check_uses_of_primaries(config: Config) -> Iterator[ConfigFinding]:
     names = [name for name, upstream in config.upstream.items() if upstream.primary]
     if len(names) > PRIMARY_UPSTREAMS_MAX:
-        yield IneffectiveSetting(
+        yield error_at_key(
             ("upstream", names[PRIMARY_UPSTREAMS_MAX], "primary"),
             f"{len(names)} upstreams have primary, but the limit is {PRIMARY_UPSTREAMS_MAX}",
             "divide the upstreams among several clusters",
@@ -208,14 +209,14 @@ def _check_uses_of_primaries(config: Config) -> Iterator[IneffectiveSetting]:
     for name, route in config.route.items() if names else ():
         for each in route.upstream if isinstance(route.upstream, dict) else ():
             if config.upstream[each].primary:
-                yield IneffectiveSetting(
+                yield error_at_key(
                     ("route", name, "upstream"),
                     f"upstream {quote_value(each)} has primary, so a split would send writes to two backends",
                     "use one upstream on this route",
                 )
 
 
-def _check_hosts_taken_by_passthrough(config: Config) -> Iterator[IneffectiveSetting]:
+def _check_hosts_taken_by_passthrough(config: Config) -> Iterator[ConfigFinding]:
     """Find hosts of HTTP routes that are passed through on every listener to which the route applies."""
     passthrough = {
         (listener, host): name
@@ -229,7 +230,7 @@ def _check_hosts_taken_by_passthrough(config: Config) -> Iterator[IneffectiveSet
         for host in () if config.relays_tcp(route) else route.host:
             others = [passthrough.get((listener, host)) for listener in route.listener or http_listeners]
             if others and all(others):
-                yield IneffectiveSetting(
+                yield error_at_key(
                     ("route", name, "host"),
                     f"host has no effect for {quote_value(host)}, because route {quote_value(others[0])}"
                     " passes its connections through without reading their requests",
@@ -245,20 +246,20 @@ def _relayed_upstreams(name: str, listener: Listener, config: Config) -> list[st
     return config.with_tiers(filter(None, names))
 
 
-def _check_loops(config: Config) -> Iterator[IneffectiveSetting]:
+def _check_loops(config: Config) -> Iterator[ConfigFinding]:
     """Find listeners that evidently relay to themselves or to the admin API, which the workers refuse."""
     for name, listener in config.listener.items():
         for upstream in _relayed_upstreams(name, listener, config):
             index = _find_local_backend(config.upstream[upstream], listener.address)
             if index is not None:
-                yield IneffectiveSetting(
+                yield error_at_key(
                     ("upstream", upstream, "backends", index),
                     f"this is the address of listener {quote_value(name)}, so each connection would loop",
                     "use different ports for the listener and the backend",
                 )
             index = _find_local_backend(config.upstream[upstream], [config.admin.address])
             if index is not None and config.admin.trusts_local_callers:
-                yield IneffectiveSetting(
+                yield error_at_key(
                     ("upstream", upstream, "backends", index),
                     f"this is the admin API, which would trust every client of listener {quote_value(name)}",
                     "set admin.tokens, and use an HTTP route if admin.address is a Unix socket",

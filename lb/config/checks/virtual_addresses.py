@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from lb.config.sections.schema import Config
+from lb.config.source.findings import ConfigFinding, warning
 from lb.config.values.addresses import Address, parse_listen_address
 
 # keepalived needs up to 1 s to start a check, 2 s to confirm a 503, and 0.4 s to move the address.
@@ -33,26 +34,31 @@ def local_probe_address(config: Config) -> Address | None:
     return address if address.is_local and not address.path and admin.tls is None else None
 
 
-def virtual_address_warnings(config: Config) -> Iterator[str]:
+def virtual_address_warnings(config: Config) -> Iterator[ConfigFinding]:
     """Yield a warning for each setting that defeats `cluster.virtual_addresses`."""
     if config.cluster is None:
         return
     if not config.cluster.virtual_addresses:
         if config.cluster.unicast_peers:
-            yield "cluster.unicast_peers has no effect; set cluster.virtual_addresses, or remove it"
+            yield warning(
+                ("cluster", "unicast_peers"),
+                "cluster.unicast_peers has no effect; set cluster.virtual_addresses, or remove it",
+            )
         return
     if local_probe_address(config) is None:
-        yield f"{NO_PROBE_ADDRESS}; {PROBE_ADDRESS_HINT}"
+        yield warning(("cluster", "virtual_addresses"), f"{NO_PROBE_ADDRESS}; {PROBE_ADDRESS_HINT}")
     if config.instance.shutdown_delay < SHUTDOWN_DELAY_MIN_S:
-        yield (
+        yield warning(
+            ("cluster", "virtual_addresses"),
             "instance.shutdown_delay ends before keepalived has moved a virtual address, so a restart"
-            f' refuses connections; set it to at least "{SHUTDOWN_DELAY_MIN_S:g}s"'
+            f' refuses connections; set it to at least "{SHUTDOWN_DELAY_MIN_S:g}s"',
         )
     bound = [parse_listen_address(text) for each in config.listener.values() for text in each.address]
     hosts = {each.host for each in bound if not each.path}
     for address in config.cluster.virtual_addresses:
         if hosts.isdisjoint(("", address, "::" if ":" in address else "0.0.0.0")):
-            yield (
+            yield warning(
+                ("cluster", "virtual_addresses"),
                 f"no listener accepts connections on the virtual address {address}, so its clients are"
-                ' refused; listen on all addresses, as ":443" does'
+                ' refused; listen on all addresses, as ":443" does',
             )

@@ -7,6 +7,7 @@ import os
 from collections.abc import Iterator
 
 from lb.config.sections.schema import Config
+from lb.config.source.findings import ConfigFinding, warning
 from lb.model import SITE_PLACEHOLDER
 from lb.telemetry.log_receiver import parse_receiver
 
@@ -41,23 +42,26 @@ def existing_site_logs(config: Config) -> Iterator[str]:
         yield from (os.path.join(directory, each) for each in glob.glob(pattern, root_dir=directory))
 
 
-def log_file_warnings(config: Config) -> Iterator[str]:
-    """Warn about log files that this process could not write."""
-    outputs = [(f"{key}.output", output) for key, output in log_files(config)]
+def log_file_warnings(config: Config, at_start: bool = False) -> Iterator[ConfigFinding]:
+    """Warn about log files that this process could not write. At a start, the log writer does that."""
+    if at_start:
+        return
+    outputs = [((key, "output"), output) for key, output in log_files(config)]
     if template := config.access_log.site_output:  # The template stands for the files that are yet to come.
         existing = filter(os.path.exists, site_log_files(config).values())
-        outputs += [("access_log.site_output", each) for each in (template, *existing)]
-    for key, output in outputs:
-        directory = os.path.dirname(output)
+        outputs += [(("access_log", "site_output"), each) for each in (template, *existing)]
+    for path, output in outputs:
+        key, directory = ".".join(path), os.path.dirname(output)
         target = output if os.path.exists(output) else directory
         if not os.path.isdir(directory):
-            yield f"{key}: directory {directory} does not exist, so the log cannot be written"
+            yield warning(path, f"{key}: directory {directory} does not exist, so the log cannot be written")
         elif os.access(target, os.W_OK, effective_ids=True):
             continue
         elif os.statvfs(target).f_flag & os.ST_RDONLY:
-            yield (
+            yield warning(
+                path,
                 f"{key}: {directory} is read-only, so the log cannot be written; under systemd,"
-                " ProtectSystem allows logs only in /var/log/lb"
+                " ProtectSystem allows logs only in /var/log/lb",
             )
         else:
-            yield f"{key}: Accord's user cannot write to {target}, so the log is lost"
+            yield warning(path, f"{key}: Accord's user cannot write to {target}, so the log is lost")

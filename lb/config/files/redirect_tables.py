@@ -15,8 +15,8 @@ from itertools import chain
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.sections.plugin_sections import PluginEntry
+from lb.config.source.findings import ConfigFinding
 from lb.config.source.toml_positions import Path
 from lb.errors import ClientError, error_reason
 from lb.fs.safe_open import ProtectedFiles, read_regular_file
@@ -88,24 +88,24 @@ class RedirectTables:
         self._protected = protected
         self._digests: dict[str, str] = {}  # By the settings that give the table.
 
-    def attach(self, entry: PluginEntry, key_path: Path) -> PluginEntry | list[ConfigErrorAtKey]:
+    def attach(self, entry: PluginEntry, key_path: Path) -> PluginEntry | list[ConfigFinding]:
         """Return a validated entry with its table's digest in place of any rows, or its error."""
         if not entry.traits.has_redirect_table:
             return entry
         values = entry.values or {}
         paths, file = values["paths"], values["file"]
         if not paths and not file:
-            return [ConfigErrorAtKey((*key_path, "use"), "no redirect is configured", "set paths or file")]
+            return [ConfigFinding((*key_path, "use"), "no redirect is configured", "set paths or file")]
         source = json.dumps([paths, file])
         try:
             digest = self._digests[source] = self._digests.get(source) or self._add(paths, file)
         except RowError as error:
             if error.row.line:
-                return [ConfigErrorAtKey((*key_path, "file"), f"{file}, line {error.row.line}: {error}")]
-            return [ConfigErrorAtKey((*key_path, "paths", error.row.old), str(error))]
+                return [ConfigFinding((*key_path, "file"), f"{file}, line {error.row.line}: {error}")]
+            return [ConfigFinding((*key_path, "paths", error.row.old), str(error))]
         except (OSError, ValueError) as error:
             subject = ("file", file) if file else ("paths", "paths")
-            return [ConfigErrorAtKey((*key_path, subject[0]), f"{subject[1]}: {error_reason(error)}")]
+            return [ConfigFinding((*key_path, subject[0]), f"{subject[1]}: {error_reason(error)}")]
         return entry.model_copy(update={"values": values | {"paths": {}, TABLE_DIGEST_KEY: digest}})
 
     def _add(self, paths: Mapping[str, str], file: str | None) -> str:

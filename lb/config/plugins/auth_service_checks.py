@@ -6,10 +6,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.runtime_hosts import describe_divided_upstream
 from lb.config.sections.schema import Config
+from lb.config.source.findings import ConfigFinding
 from lb.config.source.toml_positions import Path
 from lb.config.values.addresses import parse_listen_address
 from lb.config.values.value_errors import quote_value
@@ -20,9 +20,7 @@ from lb.support.error_text import did_you_mean
 _LOOPBACK: Final = ("127.0.0.1", "::1")
 
 
-def find_auth_service_errors(
-    config: Config, entries: Mapping[Path, PluginEntry]
-) -> Iterator[ConfigErrorAtKey]:
+def find_auth_service_errors(config: Config, entries: Mapping[Path, PluginEntry]) -> Iterator[ConfigFinding]:
     """Yield the errors of the validated `entries`. An entry that routes inherit is checked once."""
     seen: set[object] = set()
     for path, entry in entries.items():
@@ -33,7 +31,7 @@ def find_auth_service_errors(
             for name in config.with_tiers([entry.values["upstream"]]):
                 yield from _check_upstream(config, path, name, entry.values)
         elif listener := _own_listener(config, entry.values["url"]):
-            yield ConfigErrorAtKey(
+            yield ConfigFinding(
                 (*path, "url"),
                 f"this URL leads back to listener {listener}, so the service would judge Accord instead of"
                 " the client",
@@ -44,7 +42,7 @@ def find_auth_service_errors(
 
 def _check_upstream(
     config: Config, path: Path, name: str, values: Mapping[str, Any]
-) -> Iterator[ConfigErrorAtKey]:
+) -> Iterator[ConfigFinding]:
     """Check the service's upstream, or one of its later tiers."""
     at, is_first = (*path, "upstream"), name == values["upstream"]
     subject = "this upstream" if is_first else f"its failover {quote_value(name)}"
@@ -53,11 +51,11 @@ def _check_upstream(
     token = next((each for each in config.admin.tokens if name in each.upstreams), None)
     if upstream is None:
         hint = did_you_mean(name, sorted(config.upstream)) or f"add [upstream.{name}]"
-        yield ConfigErrorAtKey(at, f"unknown upstream {quote_value(name)}", hint)
+        yield ConfigFinding(at, f"unknown upstream {quote_value(name)}", hint)
     elif site:
-        yield ConfigErrorAtKey(at, describe_divided_upstream(site, name), "use another upstream")
+        yield ConfigFinding(at, describe_divided_upstream(site, name), "use another upstream")
     elif token is not None:
-        yield ConfigErrorAtKey(
+        yield ConfigFinding(
             at,
             f"the {token.role} token {quote_value(token.name)} may add backends to {subject}, so its"
             " holder could approve any request as any user",
@@ -65,13 +63,13 @@ def _check_upstream(
         )
     elif upstream.protocol == FASTCGI:
         message = "forward_auth cannot use FastCGI, because only a route can choose the script to run"
-        yield ConfigErrorAtKey(at, message, "use an upstream that speaks HTTP")
+        yield ConfigFinding(at, message, "use an upstream that speaks HTTP")
     elif upstream.proxy_protocol != "off":
         message = f"forward_auth cannot send a PROXY header, which {subject} requires"
-        yield ConfigErrorAtKey(at, message, "use an upstream without proxy_protocol")
+        yield ConfigFinding(at, message, "use an upstream without proxy_protocol")
     elif is_first and values["host"] and upstream.host_header != "preserve":
         message = "host has no effect here, because the upstream's host_header replaces it"
-        yield ConfigErrorAtKey((*path, "host"), message, "remove one of them")
+        yield ConfigFinding((*path, "host"), message, "remove one of them")
 
 
 def _own_listener(config: Config, url: str) -> str:

@@ -14,10 +14,11 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 from urllib.parse import urlsplit
 
-from lb.config.checks.cross_checks import ConfigErrorAtKey, missing_networks_error
+from lb.config.checks.cross_checks import missing_networks_error
 from lb.config.checks.route_models import RoutePath
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.schema import Config, Route
+from lb.config.source.findings import ConfigFinding, warning
 from lb.config.source.toml_positions import Path
 from lb.config.values.addresses import parse_backend_address, parse_listen_address
 from lb.http.routes.host_patterns import patterns_that_cover
@@ -31,11 +32,9 @@ _LOOPBACK: Final = ("127.0.0.1", "::1")
 _ANY_HOST: Final = ""
 
 
-def check_login_tokens(
-    config: Config, entries: Mapping[Path, PluginEntry]
-) -> tuple[list[ConfigErrorAtKey], list[str]]:
+def check_login_tokens(config: Config, entries: Mapping[Path, PluginEntry]) -> list[ConfigFinding]:
     """Return the errors and the warnings for such tokens, given the validated `entries`."""
-    errors: dict[int, ConfigErrorAtKey] = {}
+    errors: dict[int, ConfigFinding] = {}
     warnings = []
     tokens = [(index, token) for index, token in enumerate(config.admin.tokens) if token.upstreams]
     for name, use, key in _login_upstreams(config, entries) if tokens else ():
@@ -44,10 +43,11 @@ def check_login_tokens(
             if name not in token.upstreams:
                 continue
             if token.networks:
-                warnings.append(
+                message = (
                     f"admin.tokens: {token.name} may add backends to upstream {name}, {reason}; remove the"
                     " upstream from the token, or use a URL that does not lead through Accord"
                 )
+                warnings.append(warning(("admin", "tokens", index, "upstreams"), message))
             elif index not in errors:
                 errors[index] = missing_networks_error(index, token.name, name, reason)
     for name, use in _provider_upstreams(config, entries) if tokens else ():
@@ -55,7 +55,7 @@ def check_login_tokens(
         for index, token in tokens:
             if name in token.upstreams and not token.networks and index not in errors:
                 errors[index] = missing_networks_error(index, token.name, name, reason)
-    return list(errors.values()), warnings
+    return [*errors.values(), *warnings]
 
 
 def _provider_upstreams(config: Config, entries: Mapping[Path, PluginEntry]) -> Iterator[tuple[str, str]]:

@@ -6,10 +6,10 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
-from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.checks.route_models import RoutePath
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.schema import Config
+from lb.config.source.findings import ConfigFinding, error_at_key
 from lb.config.source.toml_positions import Path
 from lb.config.values.value_errors import quote_value
 from lb.http.routes.host_patterns import is_in_domain, patterns_that_cover
@@ -19,8 +19,6 @@ from lb.support.host_port import split_host_port
 _ANY_HOST: Final = ""
 # The entry that begins a login and the one that finishes it must agree on these.
 _LOGIN_KEYS: Final = ("issuer", "client_id", "cookie_secret", "cookie_domain", "callback_host", "callback")
-
-Finding = tuple[Path, str, str]  # The key path, the problem and the fix.
 
 
 class _Login(NamedTuple):
@@ -37,7 +35,7 @@ class _Login(NamedTuple):
         return [key for key in _LOGIN_KEYS if self.get(key) != other.get(key)]
 
 
-def find_unreachable_callbacks(config: Config, entries: Mapping[Path, PluginEntry]) -> list[ConfigErrorAtKey]:
+def find_unreachable_callbacks(config: Config, entries: Mapping[Path, PluginEntry]) -> list[ConfigFinding]:
     """
     Return an error for each `oidc` entry whose login cannot finish, or whose domain has no effect.
 
@@ -51,7 +49,7 @@ def find_unreachable_callbacks(config: Config, entries: Mapping[Path, PluginEntr
     if not logins:
         return []
     callbacks = _Callbacks(config, logins)
-    return [ConfigErrorAtKey(*each, at_key=True) for login in logins for each in callbacks.check(login)]
+    return [each for login in logins for each in callbacks.check(login)]
 
 
 class _Callbacks:
@@ -68,10 +66,10 @@ class _Callbacks:
     def _hosts_of(self, login: _Login) -> list[str]:
         return list(self._routes[login.route].host) if login.route else []
 
-    def check(self, login: _Login) -> Iterator[Finding]:
+    def check(self, login: _Login) -> Iterator[ConfigFinding]:
         callback, domain, hosts = login.get("callback"), login.get("cookie_domain"), self._hosts_of(login)
         if domain and not any(is_in_domain(host, domain) for host in hosts or self._hosts):
-            yield (
+            yield error_at_key(
                 (*login.path, "cookie_domain"),
                 f"cookie_domain has no effect, because no configured host here is in {quote_value(domain)}",
                 "name a domain above the site's host, or remove cookie_domain and callback_host",
@@ -85,12 +83,12 @@ class _Callbacks:
             if finding := next(filter(None, findings), None):
                 yield finding
 
-    def _check_shared(self, login: _Login, callback: str) -> Iterator[Finding]:
+    def _check_shared(self, login: _Login, callback: str) -> Iterator[ConfigFinding]:
         host = split_host_port(login.get("callback_host"))[0]
         is_configured = not self._hosts.isdisjoint(patterns_that_cover(host))
         receivers = self._receivers(host, callback) if is_configured else []
         if not receivers:
-            yield (
+            yield error_at_key(
                 (*login.path, "callback_host"),
                 f"no route with the oidc plugin matches {quote_value(host + callback)}, so no login can"
                 " finish",
@@ -98,13 +96,13 @@ class _Callbacks:
             )
         elif all(login.differences(each) for each in receivers):
             keys = " and ".join(login.differences(receivers[0]))
-            yield (
+            yield error_at_key(
                 (*login.path, "callback_host"),
                 f"the oidc plugin of {quote_value(host)} has another {keys}, so no login can finish",
                 f"use the same {keys} on all sites that share a session",
             )
 
-    def _check_own(self, login: _Login, host: str, callback: str) -> Finding | None:
+    def _check_own(self, login: _Login, host: str, callback: str) -> ConfigFinding | None:
         listeners = set(self._routes[login.route].listener)
         receivers = [
             each
@@ -123,7 +121,7 @@ class _Callbacks:
             fix = "for a stricter rule, use the authorize plugin; for another login, give it its own callback"
         else:
             return None
-        return (*login.path, "callback"), f"{problem}, so no login can finish", fix
+        return error_at_key((*login.path, "callback"), f"{problem}, so no login can finish", fix)
 
     def _receivers(self, host: str, path: str) -> list[_Login]:
         """Return the entries that match a plain request for `path`, in the order of their precedence."""

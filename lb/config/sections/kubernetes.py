@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
 from typing import Annotated, Final
 from urllib.parse import urlsplit
 
@@ -57,18 +56,13 @@ class Kubernetes(Section):
         "cluster.token",
     )
 
-    def warnings(self) -> Iterator[str]:
-        """Warn if the bearer token would be sent to another machine without TLS."""
+    def sends_token_unencrypted(self) -> bool:
+        """Whether the bearer token would be sent to another machine without TLS."""
         if not self.server or not self.server.startswith("http://") or _is_loopback(self.server):
-            return
+            return False
         # Over http:// the token is sent whenever its file exists. A file that the config names may
         # appear later, or be visible only to the service.
-        if os.path.exists(self.token_file) or self.token_file != f"{ACCOUNT_DIR}/token":
-            yield (
-                "kubernetes.server is a remote http:// URL, so the bearer token in"
-                f" {self.token_file} is sent unencrypted and anyone on the network path can use it."
-                " Use https://, or run `kubectl proxy` on 127.0.0.1"
-            )
+        return os.path.exists(self.token_file) or self.token_file != f"{ACCOUNT_DIR}/token"
 
 
 def _is_loopback(url: str) -> bool:

@@ -7,9 +7,9 @@ from dataclasses import field
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from lb.config.checks.cross_checks import ConfigErrorAtKey
 from lb.config.sections.plugin_sections import INTERNAL_PREFIX, GeneratedKey
 from lb.config.sections.sites_schema import Site
+from lb.config.source.findings import ConfigFinding
 from lb.config.source.sites_origins import Origins
 from lb.config.source.toml_positions import Path
 from lb.config.values.value_errors import quote_value
@@ -108,12 +108,11 @@ class Expansion:
     sites: list[PlacedSite] = field(default_factory=list)
     owners: dict[str, dict[str, str]] = field(default_factory=dict)  # Site names, by host and by listener.
     origins: Origins = field(default_factory=Origins)
-    errors: list[ConfigErrorAtKey] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
+    errors: list[ConfigFinding] = field(default_factory=list)
 
     def fail(self, path: Path, message: str, hint: str, *, at_key: bool = False) -> None:
         """Report an error at a written key path."""
-        self.errors.append(ConfigErrorAtKey(path, message, hint, at_key))
+        self.errors.append(ConfigFinding(path, message, hint, at_key))
 
     def add(self, kind: str, name: str, table: Table, origin: Path) -> bool:
         """Add a generated listener, route or upstream. Report an error and return False if that fails."""

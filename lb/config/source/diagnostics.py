@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
+from lb.config.source.findings import Cause, ConfigFinding
+from lb.config.source.toml_positions import Path
 from lb.config.values.redaction import redact_password
 from lb.errors import ExitCode, OperatorError
 from lb.support.fast_dataclass import dataclass
@@ -21,7 +23,7 @@ class Problem:
     One config error. `line` and `column` count from 1; line 0 means the whole file.
 
     `width` is the number of characters to underline, and `hint` suggests a fix. If the line is
-    long, `source_line` is an excerpt, and `at` is the error's column within it.
+    long, `source_line` is an excerpt, and `at` is the error's column within it. `cause` is not published.
     """
 
     file: str
@@ -32,6 +34,7 @@ class Problem:
     width: int = 1
     hint: str = ""
     at: int = 0
+    cause: Cause = ""
 
     def __post_init__(self) -> None:
         for name in ("file", "message", "hint"):  # These may quote untrusted input.
@@ -53,13 +56,38 @@ class Problem:
         )
 
 
+@dataclass(frozen=True, slots=True)
+class PlacedWarning:
+    """A warning with its place, if it has one. `path` and `check` are those of its `ConfigFinding`."""
+
+    message: str
+    file: str = ""
+    line: int = 0
+    path: Path = ()
+    check: str = ""
+
+    def __str__(self) -> str:
+        place = f"{self.file}:{self.line}" if self.line else self.file
+        return f"{sanitize(place)}: {self.message}" if place else self.message
+
+
 class ConfigErrors(OperatorError):  # noqa: N818  # plural, because it holds all errors
     """An invalid config. The message is what `lb check` prints."""
 
     exit_status = ExitCode.INVALID_CONFIG
 
-    def __init__(self, problems: Iterable[Problem], count: int = 0) -> None:
-        """`count` is the total number of errors, if `problems` lists only some."""
+    def __init__(
+        self,
+        problems: Iterable[Problem],
+        count: int = 0,
+        findings: Mapping[Problem, ConfigFinding] | None = None,
+    ) -> None:
+        """
+        Args:
+            count: The total number of errors, if `problems` lists only some.
+            findings: The origin of each problem that is about a key path. It is not redacted.
+        """
+        self.findings = findings or {}
         found = tuple(problems)
         assert found, "internal error: a config error lists no problem"
         self.problems = found[:PROBLEMS_MAX]
@@ -89,7 +117,10 @@ class ConfigErrors(OperatorError):  # noqa: N818  # plural, because it holds all
     def to_dict(self) -> dict[str, Any]:
         """Return the JSON form used by `POST /v1/config/reload`."""
         return {
-            "errors": [asdict(problem) for problem in self.problems],
+            "errors": [
+                {key: value for key, value in asdict(each).items() if key != "cause"}
+                for each in self.problems
+            ],
             "count": self.count,
             "text": self.message,
         }

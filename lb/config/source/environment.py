@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 
+from lb.config.source.findings import Cause
 from lb.support.fast_dataclass import dataclass
 
 UNSET_HINT = "set it (a running instance sees a new variable only after a restart)"
@@ -22,6 +23,7 @@ class UnresolvedVariable:
     reference: str
     message: str
     hint: str
+    cause: Cause = ""
 
 
 def expand_variables(text: str, environ: Mapping[str, str]) -> tuple[str, list[UnresolvedVariable]]:
@@ -32,8 +34,8 @@ def expand_variables(text: str, environ: Mapping[str, str]) -> tuple[str, list[U
     """
     unset: list[UnresolvedVariable] = []
 
-    def keep_unresolved(reference: str, message: str, hint: str) -> str:
-        unset.append(UnresolvedVariable(reference, message, hint))
+    def keep_unresolved(reference: str, message: str, hint: str, cause: Cause = "") -> str:
+        unset.append(UnresolvedVariable(reference, message, hint, cause))
         return reference
 
     def substitute(found: re.Match[str]) -> str:
@@ -47,7 +49,9 @@ def expand_variables(text: str, environ: Mapping[str, str]) -> tuple[str, list[U
         current = environ.get(name)
         if current is None and default is None:
             hint = f'{UNSET_HINT}, or give a default: "${{{name}:-...}}"'
-            return keep_unresolved(reference, f"environment variable {name} is not set", hint)
+            return keep_unresolved(
+                reference, f"environment variable {name} is not set", hint, "unset-variable"
+            )
         if current is not None and not _is_valid_utf8(current):
             hint = "set it to a UTF-8 value"
             return keep_unresolved(reference, f"environment variable {name} is not valid UTF-8", hint)

@@ -26,8 +26,6 @@ _PUBLIC_VARIABLES: Final = re.compile(r"(CREDENTIALS|STATE|CACHE|LOGS|RUNTIME|CO
 _WORD_CHARS_MIN: Final = 4  # A shorter value, such as "1" or "on", is also an ordinary word of a message.
 _QUOTED: Final = re.compile(r"""(?<=")[^"]{2,}(?=")|(?<=')[^'\s]{2,}(?=')""")
 
-_LEADING_KEY_PATH: Final = re.compile(r"(?:(?:site|route|upstream|listener)\.\S+)?")
-
 
 class _Expansion(NamedTuple):
     written: str
@@ -59,10 +57,10 @@ class ExpandedValues:
         message, hint = (_replace_all(each, self._references) for each in (problem.message, problem.hint))
         return replace(problem, message=message, hint=hint)
 
-    def restore_warning(self, warning: str) -> str:
-        """Do the same for a warning. Its key path has no variables, even if a table is named like a value."""
-        found = _LEADING_KEY_PATH.match(warning)
-        start = found.end() if found else 0
+    def restore_warning(self, warning: str, *paths: Path) -> str:
+        """Do the same for a warning. Its key `paths` have no variables, even if a name equals a value."""
+        subjects = (".".join(map(str, path[:end])) for path in paths for end in range(2, len(path) + 1))
+        start = max((len(each) for each in subjects if warning.startswith(each)), default=0)
         return warning[:start] + _replace_all(warning[start:], self._references)
 
     def restore_at(self, path: Path, text: str, *, is_hint: bool = False) -> str:

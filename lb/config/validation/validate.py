@@ -17,16 +17,15 @@ from typing import Any, get_args, get_origin
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from lb.config.checks.cross_checks import ConfigErrorAtKey, cross_check, find_undefined_names
-from lb.config.checks.unsafe_configs import find_unsafe_settings
 from lb.config.sections.schema import Config
 from lb.config.sites.expansion import expand_sites
 from lb.config.sites.output import Expansion
-from lb.config.sites.ownership import find_routes_that_bypass_sites
 from lb.config.source.diagnostics import PROBLEMS_MAX, ConfigErrors, Problem
+from lb.config.source.findings import ConfigFinding, errors_in
 from lb.config.source.sites_origins import without_nesting
 from lb.config.source.sources import ConfigFiles, SortKey
 from lb.config.source.toml_positions import Path
+from lb.config.validation.check_runner import CheckTable, Stage, Subject, run_checks
 from lb.config.validation.migration_hints import KEY_HINTS, TABLE_EXAMPLES, VALUE_HINTS
 from lb.config.validation.table_cache import TableCache
 from lb.config.values.secrets import Secret
@@ -44,7 +43,8 @@ SERVED_PLUGIN_FILES = ("page",)
 def validate_config(
     files: ConfigFiles,
     directory: str,
-    find_more: Callable[[], list[ConfigErrorAtKey]] = list,
+    checks: CheckTable,
+    find_more: Callable[[], list[ConfigFinding]] = list,
     tables: TableCache | None = None,
     sites: TableCache | None = None,
 ) -> Config:
@@ -57,7 +57,7 @@ def validate_config(
     `sites` spare validating what an earlier call has validated.
     """
     expansion = _expand_sites(files, directory, sites, find_more)
-    findings = [*expansion.errors, *find_undefined_names(files.tree)]
+    findings = [*expansion.errors, *run_checks(checks, Stage.AS_WRITTEN, Subject(Config(), files))]
     config: Config | None = None
     rest: Config | None = None
     omitted = 0
@@ -70,13 +70,13 @@ def validate_config(
         omitted = max(0, len(details) - FINDINGS_MAX)
         if not omitted:
             rest = _config_from_valid_values(files.tree)
-    error_free = config is not None and not files.problems and not findings
     if rest is not None:
-        # Such a route usually also conflicts with a generated one, which would be a confusing error.
-        bypasses = list(find_routes_that_bypass_sites(rest, expansion))
-        findings += bypasses or cross_check(rest, files.tree, error_free=error_free)
-        if error_free and not findings:
-            findings += (ConfigErrorAtKey(*each, at_key=True) for each in find_unsafe_settings(rest))
+        subject = Subject(
+            rest, files, expansion, has_errors=config is None or bool(files.problems or findings)
+        )
+        findings += run_checks(checks, Stage.VALID_TABLES, subject)
+        if not (subject.has_errors or findings):
+            findings += run_checks(checks, Stage.CROSS_CHECKED, subject)
     if findings or files.problems:
         raise build_config_errors(files, findings + find_more(), omitted)
     assert config is not None, "internal error: the config failed to load without an error"
@@ -96,7 +96,7 @@ def _expand_sites(
     files: ConfigFiles,
     directory: str,
     cache: TableCache | None,
-    find_more: Callable[[], list[ConfigErrorAtKey]],
+    find_more: Callable[[], list[ConfigFinding]],
 ) -> Expansion:
     """Replace the sites in `files.tree` with flat tables. Raises ConfigErrors if a site is malformed."""
     if "site" not in files.tree:
@@ -111,7 +111,6 @@ def _expand_sites(
     else:
         expansion = expand_sites(files.tree, written.site, written.site_defaults)
         files.use_expanded_tree(expansion.tree, expansion.origins)
-        files.warnings += expansion.warnings
         return expansion
     # The other tables can still be checked, except for listeners, whose TLS may depend on the sites.
     try:
@@ -123,28 +122,34 @@ def _expand_sites(
     raise build_config_errors(files, findings + find_more(), max(0, len(details) - FINDINGS_MAX))
 
 
-def _to_problem(files: ConfigFiles, finding: ConfigErrorAtKey) -> Problem:
+def _to_problem(files: ConfigFiles, finding: ConfigFinding) -> Problem:
     path, message = finding.path, finding.message
     # An upstream's `tls` is called `backend_tls` if a site has set it.
-    if message.startswith("tls ") and "backend_tls" in files.written_path(path)[2:]:
+    if finding.at_key and path[2:] == ("tls",) and files.written_path(path)[-1] == "backend_tls":
         message = f"backend_{message}"
     quoted = not (finding.secret or is_secret_setting(path))
-    return files.make_problem(path, message, finding.hint, at_key=finding.at_key, quoted=quoted)
+    problem = files.make_problem(path, message, finding.hint, at_key=finding.at_key, quoted=quoted)
+    return replace(problem, cause=finding.cause)
 
 
 def build_config_errors(
-    files: ConfigFiles, findings: list[ConfigErrorAtKey], omitted: int = 0
+    files: ConfigFiles, findings: Iterable[ConfigFinding], omitted: int = 0
 ) -> ConfigErrors:
     """Sort and deduplicate errors, and locate the first ones. `omitted` adds to the total."""
-    found: dict[tuple[SortKey, str], Problem | ConfigErrorAtKey] = {
+    found: dict[tuple[SortKey, str], Problem | ConfigFinding] = {
         (files.problem_sort_key(problem), problem.message): problem for problem in files.problems
     }
-    for each in findings:
+    for each in errors_in(findings):
         if files.written_path(each.path) not in files.unresolved:  # Otherwise an unset variable is the cause.
             found.setdefault((files.sort_key(each.path, at_key=each.at_key), each.message), each)
-    first = sorted(found.items(), key=lambda item: item[0])[:PROBLEMS_MAX]
-    problems = [each if isinstance(each, Problem) else _to_problem(files, each) for _, each in first]
-    return ConfigErrors(map(files.redact_variables, problems), len(found) + omitted)
+    first = [found[key] for key in sorted(found)[:PROBLEMS_MAX]]
+    problems = [files.redact_variables(x if isinstance(x, Problem) else _to_problem(files, x)) for x in first]
+    origins = {
+        problem: each
+        for problem, each in zip(problems, first, strict=True)
+        if isinstance(each, ConfigFinding)
+    }
+    return ConfigErrors(problems, len(found) + omitted, origins)
 
 
 def section_class_at_path(path: Sequence[str | int]) -> type[Section]:
@@ -266,7 +271,7 @@ def _flatten_annotations(types: Iterable[Any]) -> Iterator[object]:
         yield from _flatten_annotations(get_args(each))
 
 
-def _convert_errors(tree: dict[str, Any], errors: Sequence[ErrorDetails]) -> Iterator[ConfigErrorAtKey]:
+def _convert_errors(tree: dict[str, Any], errors: Sequence[ErrorDetails]) -> Iterator[ConfigFinding]:
     """Convert pydantic errors. A default that conflicts with an upstream is reported there."""
     found = [(each["loc"], _convert_error(tree, each)) for each in errors]
     default_errors = {finding.message for location, finding in found if location[0] == "upstream_defaults"}
@@ -280,7 +285,7 @@ def _convert_errors(tree: dict[str, Any], errors: Sequence[ErrorDetails]) -> Ite
             )
 
 
-def _convert_error(tree: dict[str, Any], error: ErrorDetails) -> ConfigErrorAtKey:
+def _convert_error(tree: dict[str, Any], error: ErrorDetails) -> ConfigFinding:
     location, kind, context = error["loc"], error["type"], error.get("ctx", {})
     at = tuple(int(part) if part.isdecimal() else part for part in context.get("at", ()))
     path, value = _locate_in_section_or_defaults(tree, (*location, *at))
@@ -289,26 +294,26 @@ def _convert_error(tree: dict[str, Any], error: ErrorDetails) -> ConfigErrorAtKe
         case "accord":
             on_key = location[-1] == "[key]"
             hint = context["hint"] or VALUE_HINTS.get(str(location[-1]), "")
-            return ConfigErrorAtKey(path, context["message"], hint, at_key=on_key)
+            return ConfigFinding(path, context["message"], hint, at_key=on_key)
         case "extra_forbidden":
             return _unknown_key_finding(path, section, value)
         case "missing":
             needed = location[-1]
             example = section.model_fields[str(needed)].examples or [""]
             hint = f"add {needed} = {quote_value(example[0])}"
-            return ConfigErrorAtKey(path, f"{section.noun} requires {needed}", hint, at_key=True)
+            return ConfigFinding(path, f"{section.noun} requires {needed}", hint, at_key=True)
         case "too_short":
-            return ConfigErrorAtKey(path, f"{section.noun} requires at least one {location[-1]}", "add one")
+            return ConfigFinding(path, f"{section.noun} requires at least one {location[-1]}", "add one")
         case "model_type" | "dict_type" | "model_attributes_type":
             return _not_a_table_finding(path, section, value)
         case _:
-            return ConfigErrorAtKey(path, f"{error['msg'][:1].lower()}{error['msg'][1:]}")
+            return ConfigFinding(path, f"{error['msg'][:1].lower()}{error['msg'][1:]}")
 
 
-def _unknown_key_finding(path: Path, section: type[Section], value: object) -> ConfigErrorAtKey:
+def _unknown_key_finding(path: Path, section: type[Section], value: object) -> ConfigFinding:
     key = str(path[-1])
     if key in section.planned_keys:
-        return ConfigErrorAtKey(path, f'"{key}" is not yet supported', "remove it", at_key=True)
+        return ConfigFinding(path, f'"{key}" is not yet supported', "remove it", at_key=True)
     hint = KEY_HINTS.get(section.noun, {}).get(key) or did_you_mean(
         key, [*config_keys(section), *section.planned_keys]
     )
@@ -322,7 +327,7 @@ def _unknown_key_finding(path: Path, section: type[Section], value: object) -> C
                 hint = f'did you mean "{name}.{key}"?'
     if not hint and len(path) == 3 and _looks_like_dotted_name(value, section):
         hint = f'put a name that contains a dot in quotes: [{path[0]}."{path[1]}.{key}"]'
-    return ConfigErrorAtKey(path, f'unknown key "{key}" in {section.noun}', hint, at_key=True)
+    return ConfigFinding(path, f'unknown key "{key}" in {section.noun}', hint, at_key=True)
 
 
 def _looks_like_dotted_name(value: object, section: type[Section]) -> bool:
@@ -333,11 +338,11 @@ def _looks_like_dotted_name(value: object, section: type[Section]) -> bool:
     return not value or any(key in keys or isinstance(value[key], dict) for key in value)
 
 
-def _not_a_table_finding(path: Path, section: type[Section], value: object) -> ConfigErrorAtKey:
+def _not_a_table_finding(path: Path, section: type[Section], value: object) -> ConfigFinding:
     if path == ("notify",):  # The value is probably the webhook's secret URL.
         hint = 'write [notify], and url = "..." on the next line'
-        return ConfigErrorAtKey(path, "notify is not a table", hint, secret=True)
-    return ConfigErrorAtKey(path, f"{quote_value(value)} is not a table", _table_hint(path, section))
+        return ConfigFinding(path, "notify is not a table", hint, secret=True)
+    return ConfigFinding(path, f"{quote_value(value)} is not a table", _table_hint(path, section))
 
 
 def _table_hint(path: Path, section: type[Section]) -> str:

@@ -23,7 +23,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from contextlib import redirect_stderr, suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 from typing import IO, Any, NoReturn, TypedDict
 
@@ -34,6 +34,7 @@ from lb.config.load import (
     ConfigErrors,
     LoadCache,
     LoadedConfig,
+    PlacedWarning,
     ValidatedFiles,
     complete_config,
     read_and_validate,
@@ -94,7 +95,8 @@ class LoadedConfigJson(TypedDict):
     config: object  # This is None if the receiver has it already.
     files: list[str]
     digest: str
-    warnings: list[str]
+    warnings: list[str]  # Another version reads these in an upgrade.
+    placed_warnings: list[dict[str, Any]]
     rollout: object
     checked_pairs: CheckedPairs
     include_patterns: list[str]
@@ -291,7 +293,7 @@ def parse(
     except ConfigErrors as errors:
         return ConfigInvalid(build, errors.problems[:PROBLEMS_MAX], errors.count)
     if isinstance(validated, str):
-        loaded = replace(loaded, warnings=(*loaded.warnings, validated))
+        loaded = loaded.with_warnings(validated)
     data = loaded_config_to_dict(loaded)
     if request.at_start or request.for_upgrade:
         data["checked_pairs"] = loaded.checked_pairs
@@ -386,6 +388,7 @@ def loaded_config_to_dict(loaded: LoadedConfig, config_json: object = None) -> L
         "files": list(loaded.files),
         "digest": loaded.digest,
         "warnings": list(loaded.warnings),
+        "placed_warnings": list(map(asdict, loaded.placed_warnings)),
         "rollout": loaded.rollout and asdict(loaded.rollout),
         "checked_pairs": {},
         "include_patterns": list(loaded.include_patterns),
@@ -406,7 +409,9 @@ def loaded_config_from_dict(
         config=known or validate(with_pooled_entries(data["config"])),
         files=tuple(data["files"]),
         digest=data["digest"],
-        warnings=tuple(data["warnings"]),
+        placed_warnings=tuple(
+            from_json(PlacedWarning, dict(each)) for each in data.get("placed_warnings", ())
+        ),
         rollout=from_json(rollout.AppliedRollout, data["rollout"]) if data["rollout"] else None,
         checked_pairs=data["checked_pairs"],
         include_patterns=tuple(data["include_patterns"]),

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import Any
 
 from lb.admin.controller_api import BackendDifferences
-from lb.config.checks.cross_checks import unused_upstream_warnings
+from lb.config.checks.section_warnings import unused_upstream_warnings
 from lb.config.display.diff import ConfigDiff
 from lb.config.display.drift import find_backend_drift
-from lb.config.load import LoadedConfig
+from lb.config.load import LoadedConfig, PlacedWarning
 from lb.config.sections.schema import Config
 from lb.control.reload.backend_sync import (
     FileSyncResult,
@@ -41,13 +42,20 @@ def upstreams_in_splits(config: Config, splits: Mapping[str, Split]) -> set[str]
 def config_warnings(loaded: LoadedConfig, splits: Mapping[str, Split]) -> list[str]:
     """Return a config's warnings. Its checks cannot know that a runtime split uses an upstream."""
     if not splits:
-        return list(loaded.warnings)
-    config, unaware = loaded.config, unused_upstream_warnings(loaded.config)
-    in_splits = upstreams_in_splits(config, splits)
-    return [
-        *(each for each in loaded.warnings if each not in unaware),
-        *unused_upstream_warnings(config, in_splits),
-    ]
+        return list(map(str, loaded.placed_warnings))
+    return [*warnings_without_registry(loaded), *warnings_with_registry(loaded, splits)]
+
+
+def warnings_without_registry(loaded: LoadedConfig) -> list[str]:
+    """Return those warnings of a config that do not depend on the registry."""
+    return [str(each) for each in loaded.placed_warnings if each.check != unused_upstream_warnings.__name__]
+
+
+def warnings_with_registry(loaded: LoadedConfig, splits: Mapping[str, Split]) -> list[str]:
+    """Return the other warnings, as far as they apply with these runtime splits."""
+    placed = {each.path: each for each in loaded.placed_warnings}
+    findings = unused_upstream_warnings(loaded.config, upstreams_in_splits(loaded.config, splits))
+    return [str(replace(placed.get(each.path, PlacedWarning("")), message=each.message)) for each in findings]
 
 
 def describe_reload(changes: ConfigDiff, outcome: FileSyncResult) -> list[str]:

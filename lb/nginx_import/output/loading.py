@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
-from lb.config.checks.exposed_targets import check_exposed_targets
 from lb.config.load import ConfigErrors, Problem, read_and_validate
 from lb.config.plugins.discovery import validate_plugins
+from lb.config.sections.schema import Config
+from lb.config.source.findings import ConfigFinding
+from lb.config.validation.check_runner import Stage, Subject
 from lb.config.validation.validate import build_config_errors
 from lb.nginx_import.output.layout import Block
 from lb.nginx_import.output.toml_text import block_lines
@@ -19,11 +20,11 @@ _STAND_IN_USER: Final = "nobody:$2b$12$" + "." * 53 + "\n"
 
 
 class Objection(NamedTuple):
-    """An error of the loader, with the table and the line that it is about."""
+    """An error of the loader, with the table that it is about."""
 
     problem: Problem
+    finding: ConfigFinding | None
     block: Block | None
-    line: str
 
 
 def find_objections(blocks: list[Block]) -> list[Objection]:
@@ -42,12 +43,20 @@ def find_objections(blocks: list[Block]) -> list[Objection]:
         for name, text in texts.items():
             with open(name, "w", encoding="utf-8") as file:
                 file.write(text)
-        return [
-            Objection(each, owned[each.line - 1][1], owned[each.line - 1][0])
-            if each.line
-            else Objection(each, None, "")
-            for each in _load(path)
-        ]
+        try:
+            _load(path)
+        except ConfigErrors as errors:
+            return [
+                Objection(each, errors.findings.get(each), owned[each.line - 1][1] if each.line else None)
+                for each in errors.problems
+            ]
+    return []
+
+
+def can_append_header(name: str) -> bool:
+    """Whether the `headers` plugin accepts a response header of this name."""
+    entry = {"use": "headers", "response": {"append": {name: "value"}}}
+    return not validate_plugins(Config.model_validate({"plugins": {"use": entry}}), "/").findings
 
 
 def _with_stand_ins(settings: Table, directory: str, stand_ins: dict[str, str]) -> Table:
@@ -63,13 +72,9 @@ def _with_stand_ins(settings: Table, directory: str, stand_ins: dict[str, str]) 
     return {**settings, "plugins": plugins}
 
 
-def _load(path: str) -> Iterator[Problem]:
-    try:
-        validated = read_and_validate(path, {})
-    except ConfigErrors as errors:
-        yield from errors.problems
-        return
-    plugins = validate_plugins(validated.config, validated.directory)
-    if findings := plugins.findings or check_exposed_targets(plugins.config)[0]:
-        validated.files.plugin_sections = plugins.sections
-        yield from build_config_errors(validated.files, findings).problems
+def _load(path: str) -> None:
+    validated = read_and_validate(path, {})
+    plugins = validated.validate_plugins(validated.config)
+    if plugins.findings:
+        raise build_config_errors(validated.files, plugins.findings)
+    validated.require(Stage.COMPLETE, Subject(plugins.config, validated.files))

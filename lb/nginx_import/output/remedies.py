@@ -6,16 +6,16 @@ Each route has all the checks of its nginx location, so `skip` and `exposes` ope
 
 from __future__ import annotations
 
-import re
+from collections.abc import Iterable
 from copy import deepcopy
 from dataclasses import replace
+from functools import cache
 from typing import Final
 
-import tomli
-
+from lb.config.source.findings import Fix
 from lb.errors import ExitCode, OperatorError
 from lb.nginx_import.output.layout import Block, lay_out
-from lb.nginx_import.output.loading import Objection, find_objections
+from lb.nginx_import.output.loading import Objection, can_append_header, find_objections
 from lb.nginx_import.output.site_defaults import with_site_defaults
 from lb.nginx_import.semantics.report import UntranslatableError
 from lb.nginx_import.translation.drafts import ConfigDraft, PoolDraft, RouteDraft, SiteDraft, closed_handling
@@ -23,10 +23,6 @@ from lb.nginx_import.translation.drafts import ConfigDraft, PoolDraft, RouteDraf
 ROUNDS_MAX: Final = 40
 SITES_PER_BATCH: Final = (
     25  # The loader lists a limited number of errors, so small batches need fewer rounds.
-)
-_VALUE: Final = r"""(\[(?:"[^"]*"|'[^']*'|[, ])*\]|"(?:[^"\\]|\\.)*"|'[^']*')"""
-_CONFIRMATION: Final = re.compile(
-    rf"(?:confirm (?:it|that|the replacement) with|set) (skip|exposes) = {_VALUE}"
 )
 
 
@@ -65,42 +61,33 @@ def _settle_sites(draft: ConfigDraft, sites: set[SiteDraft]) -> list[Block]:
     )
 
 
-def _strings(toml: str) -> list[str]:
-    try:
-        value = tomli.loads(f"value = {toml}")["value"]
-    except tomli.TOMLDecodeError:
-        return []
-    return value if isinstance(value, list) else [value]
-
-
-def _extend(values: list[str], more: list[str]) -> bool:
-    added = [each for each in more if each not in values]
-    values += added
-    return bool(added)
-
-
 def _apply_remedy(draft: ConfigDraft, objection: Objection) -> bool:
-    """Apply the remedy that an error names, and return whether that has changed the draft."""
-    block, hint = objection.block, objection.problem.hint
-    if block is None or block.site is None:
+    """Apply the fix of an error, or a remedy for its plugin. Return whether the draft has changed."""
+    block, finding = objection.block, objection.finding
+    if block is None or block.site is None or finding is None:
         return False
-    if confirmation := _CONFIRMATION.search(hint):
-        key, values = confirmation[1], _strings(confirmation[2])
-        for route in block.routes:
-            route.confirmations = deepcopy(route.confirmations)  # Sites of the same server share routes.
-        return any([_extend(route.confirmations.setdefault(key, []), values) for route in block.routes])  # noqa: C419
-    return _drop_response_header(draft, block.site, objection)
+    if finding.fix is not None:
+        return _confirm(block.routes, finding.fix)
+    return "plugins" in finding.path and _drop_response_headers(draft, block.site)
 
 
-def _drop_response_header(draft: ConfigDraft, site: SiteDraft, objection: Objection) -> bool:
-    """Remove a response header that the `headers` plugin refuses, because it refuses no request."""
-    words = {each.lower() for each in re.findall(r"[\w-]+", objection.problem.message)}
-    is_changed = False
-    for route in site.routes if "response" in objection.line + objection.problem.message else ():
+def _confirm(routes: Iterable[RouteDraft], fix: Fix) -> bool:
+    lacking = [each for each in routes if fix.value not in each.confirmations.get(fix.key, ())]
+    for route in lacking:
+        # Sites of the same server share routes, so their confirmations are not changed in place.
+        values = [*route.confirmations.get(fix.key, ()), fix.value]
+        route.confirmations = route.confirmations | {fix.key: values}
+    return bool(lacking)
+
+
+def _drop_response_headers(draft: ConfigDraft, site: SiteDraft) -> bool:
+    """Remove the response headers that the `headers` plugin refuses, because they refuse no request."""
+    is_changed, is_accepted = False, cache(can_append_header)
+    for route in site.routes:
         decorations = deepcopy(route.handling.decorations)
         for plugin in decorations:
             added = plugin.get("response", {}).get("append", {})
-            for name in [each for each in added if each.lower() in words]:
+            for name in [each for each in added if not is_accepted(each)]:
                 del added[name]
                 draft.report.lost(site.source, f"the headers plugin cannot add its header {name}")
         is_changed |= decorations != route.handling.decorations
