@@ -31,6 +31,8 @@ what ends each. None may wait for an unrelated request to finish, because a stre
     Client makes no trials   proxy outliers            `WATCH_S` without a failure, or `UNSAFE_AFTER_S`.
     Misses deadlines         client_deadline_failures  One call in time, or `EVIDENCE_S`.
     Unreachable              proxy dispatcher          One connection, which each tick attempts.
+    Automatic limit          overload                  `CALM_S` without a held request, or a failed trial.
+    Newest goes first        queue_order               `MEMORY_S` in which few clients give up.
     Unhealthy                health                    `health.rise` successful checks.
     Panic mode               health                    Enough healthy endpoints.
     Slow start               slow_start                The time `slow_start`.

@@ -54,6 +54,11 @@ OUTAGE_SEEN_AT: Final = 7  # The latest of those errors.
 PREFERS_ZONE: Final = 8  # 1 if the members prefer their own zones, for which they need REMOTE_MEAN.
 REMOTE_MEAN_UNTIL: Final = 9  # Until this time, REMOTE_MEAN is valid. Only the controller writes both.
 USES: Final = 10  # A counter that keeps changing while any worker uses the upstream. Its value means nothing.
+QUEUE_TURNS: Final = 11  # A fading count of the requests that got a place, at QUEUE_COUNTED_AT.
+QUEUE_GIVE_UPS: Final = 12  # The same for the clients that gave up. See `queue_order`.
+QUEUE_COUNTED_AT: Final = 13
+NEWEST_FIRST_UNTIL: Final = 14
+WATCHED_UNTIL: Final = 15  # Until this time, all workers measure the requests for `lb.balance.overload`.
 
 FLOOR_S: Final = 0.01  # With this, a few milliseconds make no difference.
 TOLERANCE: Final = 0.4  # The SLOWNESS that has no effect, which is a factor of 1.5.

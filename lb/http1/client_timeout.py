@@ -5,7 +5,8 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-from lb.http.message import header_values
+from lb.http.long_lived import is_long_poll
+from lb.http.message import RequestHead, header_values
 
 _GRPC: Final = b"grpc-timeout"  # Also used by gRPC-Web.
 _GRPC_UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
@@ -20,6 +21,11 @@ _UNITS: Final = {
     b"request-timeout": 1.0,  # draft-thomson-hybi-http-timeout
     b"x-request-timeout": 1.0,
 }
+
+
+def expects_prompt_response(head: RequestHead) -> bool:
+    """Whether a late response is a failure, as it is not for a long poll without a timeout."""
+    return not is_long_poll(head) or client_timeout(head.fields.forwarded) != inf
 
 
 def client_timeout(block: bytes) -> float:

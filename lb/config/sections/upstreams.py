@@ -393,7 +393,12 @@ class UpstreamLimits(Section):
         0,
         "Maximum number of concurrent requests and TCP connections from this instance to each backend. It"
         " also limits the HTTP/1.1 connections, including idle ones, unless they hold an NTLM or Negotiate"
-        " login. 0 means no limit.",
+        " login. With 0, only the automatic limit applies.",
+    )
+    automatic: Bool = setting(
+        True,
+        "Hold excess requests in the queue once the backends are so overloaded that most clients give up."
+        " requests_per_backend replaces this limit.",
     )
     queue: Annotated[int, Integer(0, 100_000)] = setting(
         100,

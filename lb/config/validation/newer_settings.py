@@ -33,7 +33,8 @@ def level_for_rollout(text: str, config: Config) -> int:
 def _uses_of_level_3(tree: dict[str, Any], config: Config) -> Iterator[bool]:
     """Yield, for each place that can have a setting of level 3, whether it has one."""
     yield from (upstream.failover is not None for upstream in config.upstream.values())
-    yield from ()
+    yield from ("automatic" in upstream.limits.model_fields_set for upstream in config.upstream.values())
+    yield from ("importance" in route.model_fields_set for route in config.route.values())
 
 
 def _uses_of_level_2(tree: dict[str, Any], config: Config) -> Iterator[bool]:

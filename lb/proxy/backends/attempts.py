@@ -6,6 +6,7 @@ their upstream belongs to `Attempts`:
 
     Held                                                      Released by
     A place on an endpoint, its load, and perhaps its trial   `end`
+    A place under the automatic limit                         `record_wait` or `end`
     A place in the queue, or a pending retry                  `stop_waiting`
     A part of the active requests and of the retry budget     `close`
 
@@ -22,6 +23,8 @@ from typing import Final, Protocol
 from lb.balance.attempts import Affinity, classify_affinity
 from lb.balance.failure_attribution import Fault
 from lb.balance.load import NOT_ACTIVE
+from lb.balance.overload.governor import SLOW_S
+from lb.balance.overload.kinds import PROMPT_S
 from lb.balance.retry import (
     CONNECT_FAILURES,
     CONNECT_OUTCOMES,
@@ -64,6 +67,18 @@ class AttemptOwner(Protocol):
     def is_safe_for_trial(self) -> bool:
         """Whether another attempt could follow if the first one failed."""
 
+    def importance(self) -> int:
+        """Return the index of its route's `importance` in `IMPORTANCES`."""
+
+    def memory_bytes(self) -> int:
+        """Return about how much memory it occupies while it waits in the queue."""
+
+    def kind(self) -> bytes:
+        """Return its `request_kind`, or b"" if the automatic limit does not concern it."""
+
+    def is_lasting(self) -> bool:
+        """Whether it asks for a stream or is a long poll, so that a late response is no sign of overload."""
+
     def on_tier_changed(self, upstream: LiveUpstream) -> None:
         """Apply the settings of another tier (see `failover.py`), and set the `key` for its balancer."""
 
@@ -86,9 +101,9 @@ class Attempts:
     """
 
     __slots__ = (
-        "_is_backing_off", "_is_probe", "_owner", "_record", "_tried", "_upstream", "_uses_budget",
-        "_wait_ends_at", "endpoint", "excluded", "has_pinned_connection", "is_set_aside", "is_stream_open",
-        "key", "preferred", "queued", "started", "was_sent",
+        "_is_backing_off", "_is_probe", "_needs_place", "_owner", "_record", "_recorded", "_tried",
+        "_upstream", "_uses_budget", "_wait_ends_at", "endpoint", "excluded", "has_pinned_connection",
+        "is_set_aside", "is_stream_open", "key", "preferred", "queued", "started", "was_sent",
     )  # fmt: skip
 
     # Set by `open`.
@@ -105,7 +120,8 @@ class Attempts:
         self.queued: QueuedRequest | None = None
         self.started = now
         self.has_pinned_connection = self.was_sent = self.is_set_aside = self.is_stream_open = False
-        self._is_backing_off = self._is_probe = self._uses_budget = False
+        self._is_backing_off = self._is_probe = self._uses_budget = self._needs_place = False
+        self._recorded = 0.0  # The start of the last attempt that the automatic limit has learnt from.
         self._wait_ends_at = 0.0  # See `Dispatcher.wait_deadline`.
 
     def open(self, owner: AttemptOwner, record: Record, upstream: LiveUpstream) -> None:
@@ -151,7 +167,7 @@ class Attempts:
         upstream = self._upstream
         endpoint = self._pick_trial(now) if upstream.trials else None
         if endpoint is None:
-            endpoint = upstream.pick(self.excluded, self.key, now, self.preferred)
+            endpoint = self._pick(self.excluded, now)
             if upstream.outliers.suspects and endpoint is not None and self.affinity() is Affinity.NONE:
                 endpoint = upstream.divert_for_spot_check(endpoint, now)
         if endpoint is None:
@@ -159,6 +175,17 @@ class Attempts:
         else:
             self._begin(endpoint, now)
         return endpoint
+
+    def _pick(self, avoided: Sequence[LiveEndpoint], now: float) -> LiveEndpoint | None:
+        """Select an endpoint that is not in `avoided`. Return None if the request must wait or fail."""
+        upstream = self._upstream
+        if upstream.overload.is_watching:
+            owner = self._owner
+            self._needs_place = upstream.overload.applies_to(owner.kind()) and not owner.is_lasting()
+        if upstream.limit and (self._needs_place or not upstream.overload.places):
+            importance = self._owner.importance()
+            return upstream.dispatcher.pick(upstream, self.preferred, avoided, self.key, importance, now)
+        return upstream.pick(avoided, self.key, now, self.preferred)
 
     def _pick_trial(self, now: float) -> LiveEndpoint | None:
         upstream, preferred = self._upstream, self.preferred
@@ -175,7 +202,7 @@ class Attempts:
         self._is_probe = True
         if endpoint is None or not (upstream.is_in_service(endpoint) or endpoint in upstream.trials):
             self._owner.respond(NO_BACKEND)
-        elif upstream.dispatcher.places.claim(endpoint):
+        elif upstream.overload.places or upstream.dispatcher.places.claim(endpoint):
             self._connect(endpoint, now)
         else:  # The working endpoints are often full, precisely because another one is broken.
             self._enqueue_or_refuse(now)
@@ -187,7 +214,7 @@ class Attempts:
         self._start_anywhere(now)
 
     def _start_anywhere(self, now: float) -> None:
-        endpoint = self._upstream.pick(self.excluded, self.key, now, self.preferred)
+        endpoint = self._pick(self.excluded, now)
         if endpoint is None:
             self._enqueue_or_refuse(now)
         else:
@@ -200,6 +227,8 @@ class Attempts:
     # The attempt in progress.
 
     def _begin(self, endpoint: LiveEndpoint, now: float) -> None:
+        if self._needs_place:
+            self._upstream.overload.take_place(self, endpoint, now)
         self._upstream.count_attempt_start(endpoint)
         self.endpoint = endpoint
         self.started = now
@@ -213,6 +242,29 @@ class Attempts:
         dispatcher = self._upstream.dispatcher
         if dispatcher.unreachable and self.endpoint is not None:
             dispatcher.mark_reachable(self.endpoint)
+
+    def record_wait(self, seconds: float, now: float, *, is_served: bool) -> None:
+        """Tell the automatic limit how long the backend has kept the attempt waiting for its response."""
+        if self._recorded == self.started:  # The response can still arrive after its client has given up.
+            return
+        self._recorded, overload, had_place = self.started, self._upstream.overload, self._needs_place
+        if had_place or seconds <= PROMPT_S or not self._owner.is_lasting():
+            overload.record(
+                self._owner.kind(), self.started, seconds, now, is_served=is_served, had_place=had_place
+            )
+        if had_place:
+            overload.free_place(self)
+
+    def record_give_up(self, waited_s: float, now: float) -> None:
+        """Count a client that leaves or times out in the queue, or after waiting `waited_s` for a backend."""
+        if self.queued is not None:
+            self._upstream.dispatcher.record_give_up(now)
+        elif self.endpoint is not None and waited_s > 0:
+            # The automatic limit begins with the queue inside the backends, in which clients have given up.
+            if self._wait_ends_at or self._needs_place:
+                self._upstream.dispatcher.record_give_up(now)
+            if waited_s > SLOW_S:  # A client that leaves sooner has probably changed its mind.
+                self.record_wait(waited_s, now, is_served=False)
 
     def open_stream(self, status: int, now: float) -> None:
         """Count a stream as a response, and no longer as load, because it may stay open for hours."""
@@ -240,6 +292,8 @@ class Attempts:
         if upstream.deploy is not None:
             self.report_to_deploy(fault, status, first_byte_s, now)
         self.endpoint = None
+        if self._needs_place and self._recorded != started:
+            upstream.overload.withdraw(self, started)
         if endpoint.ejection is not None:
             endpoint.end_trial(started)
         if self.is_set_aside:
@@ -270,7 +324,9 @@ class Attempts:
     def _make_queue_entry(self, avoided: Sequence[LiveEndpoint], now: float) -> QueuedRequest:
         upstream, address = self._upstream, self._record.client_address
         deadline = upstream.dispatcher.wait_deadline(self._wait_ends_at, now)
-        return QueuedRequest(upstream, self, address, self.key, deadline, self.preferred, avoided)
+        entry = QueuedRequest(upstream, self, address, self.key, deadline, self.preferred, avoided)
+        entry.importance, entry.memory_bytes = self._owner.importance(), self._owner.memory_bytes()
+        return entry
 
     def _try_enqueue(
         self, entry: QueuedRequest, now: float, unreachable: Sequence[LiveEndpoint] = ()
@@ -289,9 +345,18 @@ class Attempts:
 
     def on_queue_timeout(self) -> None:
         """Refuse the request, because no endpoint became free within `limits.queue_timeout`."""
+        if self._upstream.overload.places:  # It would have timed out in a backend.
+            self._upstream.dispatcher.record_give_up(monotonic())
+        self._refuse_queued(QUEUE_TIMEOUT)
+
+    def on_displaced(self) -> None:
+        """Refuse the request, because the queue needs its room for newer or more important ones."""
+        self._refuse_queued(QUEUE_FULL)
+
+    def _refuse_queued(self, reply: Reply) -> None:
         self.report_unserved(self.queued)
         self.stop_waiting()
-        self._owner.respond(QUEUE_TIMEOUT)
+        self._owner.respond(reply)
 
     def report_unserved(self, entry: QueuedRequest | None) -> None:
         """Count a request that got no place in the current deploy, if any."""
@@ -452,7 +517,7 @@ class Attempts:
         refused = {each[0] for each in tries if each[2] in CONNECT_OUTCOMES}
         if may_wait and len(tries) >= REFUSALS_MAX and now < self._wait_ends_at:
             tries.pop()  # A long wait must not make the log record grow.
-        other = upstream.pick(tried, self.key, now, self.preferred)
+        other = self._pick(tried, now)
         if other is None and failure is Failure.REFUSED and not has_untried:
             other = upstream.pick_ejected_as_fallback(tried)
         if other is not None:

@@ -6,7 +6,7 @@ A full endpoint is not a failed one, so the limit changes when a request starts,
 - A request with affinity waits for its own endpoint.
 - A backup gets no request that a regular endpoint could take later.
 - During a deploy, a request waits for its own version.
-- A free place belongs to the request that has waited longest for its turn, and not to a new one.
+- A free place belongs to a queued request, and not to a new one. `UpstreamQueue.rank` says to which.
 
 Every `now` argument is monotonic time in seconds. `key`, `preferred` and `avoided` are as in `QueuedRequest`.
 """
@@ -17,14 +17,22 @@ import asyncio
 from collections.abc import Collection, Sequence
 from heapq import heappop, heappush
 from time import monotonic
+from typing import Final
 
+from lb.balance import queue_order
+from lb.balance.load import UpstreamLoad
 from lb.balance.two_versions import BalancerKey
-from lb.model import UpstreamLimits
+from lb.model import NORMAL_IMPORTANCE, Upstream, UpstreamLimits
 from lb.proxy.backends.endpoint import EndpointSelector, LiveEndpoint, QueuedRequest
 from lb.proxy.backends.request_limit import POLL_S, RequestLimit
-from lb.proxy.backends.upstream_queue import Subqueue, UpstreamQueue
+from lb.proxy.backends.subqueue import Subqueue
+from lb.proxy.backends.upstream_queue import QUEUE_MAX, UpstreamQueue
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.worker_state import WorkerState
+
+# The automatic limit holds this many of an upstream's requests in the instance, and these bytes in a worker.
+HELD_REQUESTS_MAX: Final = 5_000
+HELD_BYTES_MAX: Final = 32 * 1024 * 1024
 
 
 class Dispatcher:
@@ -34,17 +42,19 @@ class Dispatcher:
     It keeps no reference to its upstream, so a removed upstream is freed without the garbage collector.
 
     Attributes:
-        places: Applies `limits.requests_per_backend`.
+        places: Applies `limits.requests_per_backend` or the automatic limit.
         queue: The requests that wait for an endpoint.
         unreachable: Endpoints that queued requests failed to connect to. They are retried at each tick.
     """
 
-    def __init__(self, upstream_id: str, upstream_name: str, worker: WorkerState) -> None:
-        self.places = RequestLimit(upstream_id, worker.counts)
-        self.queue = UpstreamQueue(upstream_id, worker.counts)
+    def __init__(self, load: UpstreamLoad, upstream_name: str, worker: WorkerState) -> None:
+        self.places = RequestLimit(load.name, worker.counts)
+        self.queue = UpstreamQueue(load.name, worker.counts)
         self.unreachable: set[LiveEndpoint] = set()
         self._worker = worker
+        self._load = load
         self._limits = UpstreamLimits()
+        self._held_s_max = 0.0  # How long the automatic limit holds a request.
         self._regular: set[LiveEndpoint] = set()  # The usable endpoints, except for backups.
         self._backups: set[LiveEndpoint] = set()
         self._by_version: dict[int, set[LiveEndpoint]] = {}  # The regular endpoints.
@@ -52,12 +62,15 @@ class Dispatcher:
         self._poll_timer: asyncio.TimerHandle | None = None
         self._queue_rejections = worker.meters.counter("lb_queue_rejections_total", upstream=upstream_name)
 
-    def configure(self, limits: UpstreamLimits, endpoints: list[LiveEndpoint]) -> None:
-        """Apply a config snapshot. `endpoints` includes those that are draining."""
-        self._limits = limits
-        if limits.requests_per_backend or self.places.limit:
-            self.places.configure(limits.requests_per_backend, endpoints)
+    def configure(self, policy: Upstream, automatic: float, endpoints: list[LiveEndpoint]) -> None:
+        """Apply a config snapshot, or new `AutomaticLimit.places`. `endpoints` includes the draining ones."""
+        self._limits = policy.limits
+        # A request may wait here for as long as it might have waited in a backend.
+        self._held_s_max = max(policy.limits.queue_timeout, policy.timeouts.response_header)
+        if policy.limits.requests_per_backend or automatic or self.places.limit:
+            self.places.configure(policy.limits.requests_per_backend, automatic, endpoints)
         self.unreachable.clear()  # The change may be that one of them has recovered.
+        self._dispatch_soon()
 
     def set_usable(self, usable: Sequence[LiveEndpoint]) -> None:
         """Take note of the endpoints that the upstream's new balancer selects from."""
@@ -118,13 +131,20 @@ class Dispatcher:
         preferred: LiveEndpoint | None,
         avoided: Collection[LiveEndpoint],
         key: BalancerKey,
+        importance: int,
         now: float,
     ) -> LiveEndpoint | None:
         """Claim a place that no queued request waits for, and return its endpoint, or else None."""
-        self.places.refresh(now)
+        self._refresh(now)
         affinity = upstream.affinity_endpoint(preferred, avoided, key, now)
         busy = self.places.saturated | self.places.awaited
-        return self._claim(upstream, affinity, avoided, key, busy, now, now)
+        return self._claim(upstream, affinity, avoided, key, busy, self.queue.rank_at(now, importance), now)
+
+    def _refresh(self, now: float) -> None:
+        """Catch up with the other workers. Without a limit, all requests start at once, and in order."""
+        self.places.refresh(now)
+        is_newest_first = self.places.limit > 0 and queue_order.is_newest_first(self._load.words, now)
+        self.queue.is_newest_first = is_newest_first
 
     def _claim(
         self,
@@ -133,11 +153,11 @@ class Dispatcher:
         avoided: Collection[LiveEndpoint],
         key: BalancerKey,
         busy: set[LiveEndpoint],
-        since: float,
+        rank: float,
         now: float,
     ) -> LiveEndpoint | None:
         """
-        Claim a place for a request that has waited `since` then, and return its endpoint, or else None.
+        Claim a place for a request of this `UpstreamQueue.rank`, and return its endpoint, or else None.
 
         The endpoints in `busy` have no place for it. Any others that turn out to have none are added.
         """
@@ -149,7 +169,7 @@ class Dispatcher:
                 live = upstream.select(busy.union(avoided) if avoided else busy, key, now)
             if live is None or live in busy or live in avoided:
                 return None
-            if not self.places.is_awaited_elsewhere(live, since, now) and self.places.claim(live):
+            if not self.places.is_awaited_elsewhere(live, rank, now) and self.places.claim(live):
                 return live
             busy.add(live)
 
@@ -179,6 +199,8 @@ class Dispatcher:
         backend can enter the queue many times, and `limits.queue_timeout` covers all of them.
         """
         limits = self._limits
+        if self.places.is_automatic:
+            return max(previous, now + self._held_s_max)
         return previous if previous and limits.wait_for_backend else now + limits.queue_timeout
 
     def is_worth_waiting(self, entry: QueuedRequest, unreachable: Collection[LiveEndpoint] = ()) -> bool:
@@ -192,9 +214,9 @@ class Dispatcher:
         if not self.has_usable(entry.avoided):
             return False
         _set_destination(entry)
-        if not self.places.limit or self.queue.has_room(entry, self._limits.queue):
+        if not self.places.limit or self.queue.has_room(entry, self._admitted_max()):
             return True
-        endpoint = self.pick(entry.upstream, entry.preferred, entry.avoided, entry.key, now)
+        endpoint = self.pick(entry.upstream, entry.preferred, entry.avoided, entry.key, entry.importance, now)
         self.places.release_unused_claim()
         return endpoint is not None
 
@@ -207,14 +229,37 @@ class Dispatcher:
         if not self.is_worth_waiting(entry, unreachable):
             return False
         _set_destination(entry)
-        if not self.queue.add(entry, self._limits.queue, now):
+        if not self.queue.add(entry, self._admitted_max(), now):
             self._worker.view[self._queue_rejections] += 1
             return False
         self.unreachable.update(unreachable)
         self._worker.deadlines.watch(entry)
         self.places.awaited.update(self._awaited_by(entry, self.places.saturated))
         self._start_polling()
+        if self._excess() is not None:  # To refuse it here could start another request within this call.
+            self._dispatch_soon()
         return True
+
+    def _admitted_max(self) -> int:
+        """Return the length at which the queue refuses new requests, rather than making room for them."""
+        return QUEUE_MAX if self.places.is_automatic else self._limits.queue
+
+    def _excess(self) -> QueuedRequest | None:
+        """Return the request that has to leave because the queue is too long, if there is one."""
+        queue, entry = self.queue, self.queue.least_important()
+        if entry is None:
+            return None
+        if self.places.is_automatic:
+            is_excess = queue.memory_bytes > HELD_BYTES_MAX or queue.is_beyond(entry, HELD_REQUESTS_MAX)
+        else:  # When the automatic limit has just ended, its requests are about to start.
+            has_queue = self.places.limit > 0 or not self.has_usable() or bool(self.unreachable)
+            is_excess = has_queue and queue.is_displaced(entry, self._limits.queue)
+        return entry if is_excess else None
+
+    def record_give_up(self, now: float) -> None:
+        """Count a client that has had to wait for a place, and has left or timed out before its response."""
+        if self.places.limit:
+            queue_order.record_give_up(self._load.words, now)
 
     def leave_queue(self, entry: QueuedRequest) -> None:
         """Remove a request from the queue."""
@@ -247,50 +292,54 @@ class Dispatcher:
         self._dispatch_queued()
 
     def _dispatch_queued(self) -> None:
-        """Start queued requests in the order of their turns, and publish what the others wait for."""
+        """Start queued requests in the order of their ranks, and publish what the others wait for."""
         self._is_dispatch_due, now = False, monotonic()
-        self.places.refresh(now)
+        self._refresh(now)
+        while (excess := self._excess()) is not None:
+            self._worker.view[self._queue_rejections] += 1
+            excess.waiter.on_displaced()
         busy, subqueues = set(self.places.saturated), self.queue.subqueues()
         waits: dict[LiveEndpoint, float] = {}
-        turns: list[tuple[float, int]] = []  # A heap of waiting times, each with an index in `subqueues`.
+        turns: list[tuple[float, int]] = []  # A heap of ranks, each with an index in `subqueues`.
         for index, subqueue in enumerate(subqueues):
             self._add_turn(turns, subqueue, index)
         while turns:
-            since, index = heappop(turns)
+            rank, index = heappop(turns)
             subqueue = subqueues[index]
-            if self._start_first(subqueue, self.unreachable, busy, since, now):
+            if self._start_first(subqueue, self.unreachable, busy, rank, now):
                 self._add_turn(turns, subqueue, index)
-            elif (entry := subqueue.first()) is not None:
+            elif (entry := self.queue.first_of(subqueue)) is not None:
                 for live in self._awaited_by(entry, busy):
-                    waits.setdefault(live, since)
+                    waits.setdefault(live, rank)
         self.places.set_waits(waits if self.queue else {}, now)
         self._start_polling()
 
     def _add_turn(self, turns: list[tuple[float, int]], subqueue: Subqueue, index: int) -> None:
-        entry = subqueue.first()
+        entry = self.queue.first_of(subqueue)
         if entry is not None:
-            heappush(turns, (self.queue.waiting_since(entry), index))
+            heappush(turns, (self.queue.rank(entry), index))
 
     def _start_first(
         self,
         subqueue: Subqueue,
         unreachable: set[LiveEndpoint],
         busy: set[LiveEndpoint],
-        since: float,
+        rank: float,
         now: float,
     ) -> bool:
         """Start a subqueue's first request if an endpoint can take it, and return whether one could."""
-        entry = subqueue.first()
+        entry = self.queue.first_of(subqueue)
         if entry is None:
             return False
         upstream, affinity, avoided = entry.upstream, entry.affinity, entry.avoided
         if unreachable:
             avoided = avoided.union(unreachable)
             affinity = upstream.affinity_endpoint(entry.preferred, avoided, entry.key, now)
-        endpoint = self._claim(upstream, affinity, avoided, entry.key, busy, since, now)
+        endpoint = self._claim(upstream, affinity, avoided, entry.key, busy, rank, now)
         if endpoint is None:
             return False
         subqueue.end_turn(entry.client, now)
+        queue_order.record_turn(self._load.words, now)
         entry.waiter.on_dequeued(endpoint, now)
         if endpoint in self.places.saturated:
             busy.add(endpoint)
@@ -311,8 +360,9 @@ class Dispatcher:
             self.unreachable.clear()
         for live in [each for each in self.unreachable if each.pool.idle_count]:
             self.mark_reachable(live)
+        rank = self.queue.rank_at(now, NORMAL_IMPORTANCE)
         for subqueue in self.queue.subqueues():
-            self._start_first(subqueue, set(), self.places.saturated | self.places.awaited, now, now)
+            self._start_first(subqueue, set(), self.places.saturated | self.places.awaited, rank, now)
 
 
 def _set_destination(entry: QueuedRequest) -> None:

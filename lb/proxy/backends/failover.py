@@ -169,6 +169,7 @@ class FailoverAttempts(Attempts):
         if tier is None or tier is self._upstream:
             return super()._can_serve_elsewhere(tried, now)
         entry = QueuedRequest(tier, self, self._record.client_address, NO_KEY, NEVER, None, tried)
+        entry.importance = self._owner.importance()
         return tier.dispatcher.can_serve(entry, now)
 
     def _try_retry_elsewhere(

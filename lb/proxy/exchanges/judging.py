@@ -134,6 +134,7 @@ class ClientWait:
         # A deploy judges a whole version, so the wait for a place on it counts too.
         if attempts.queued is not None and now - attempts.queued.queued_at > ABANDONED_S:
             attempts.report_unserved(attempts.queued)
+        attempts.record_give_up(self.unanswered_s, now)
         endpoint = attempts.endpoint
         if endpoint is None:
             return

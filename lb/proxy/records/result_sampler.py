@@ -13,12 +13,12 @@ from typing import Final
 from zlib import crc32
 
 from lb.balance.retry import Failure
-from lb.http.long_lived import is_long_poll, is_streaming
+from lb.http.long_lived import is_streaming
 from lb.http.message import RequestHead, ResponseHead, header_values
-from lb.http1.client_timeout import client_timeout
+from lb.http.request_kind import is_auxiliary_path
+from lb.http1.client_timeout import expects_prompt_response
 from lb.ipc.worker_reports import RequestResult, RequestSample, UpstreamSamples
 from lb.net.ip import subscriber_network
-from lb.proxy.sockets.deadlines import NEVER
 from lb.telemetry.request_record import Record
 from lb.telemetry.slow_paths import PATH_BYTES_MAX, path_pattern
 
@@ -45,12 +45,6 @@ _FAILURES: Final[dict[str, RequestResult]] = {  # By outcome.
     Failure.DNS.value: "unusable",
     "no_backend": "unusable",
 }
-# Assets and health endpoints, which usually keep working while the application behind them is down.
-_AUXILIARY_PATH: Final = re.compile(
-    rb"\.(?:css|m?js|map|wasm|png|jpe?g|gif|svg|webp|avif|ico|woff2?|ttf|mp[34]|webm|pdf|txt|webmanifest)\Z"
-    rb"|/(?:static|assets?)/|/(?:health(?:z|check)?|livez?|readyz?|ping|up|metrics)/?\Z",
-    re.IGNORECASE,
-)
 _ASSET_TYPE: Final = re.compile(rb"(?:image|font|audio|video)/|text/css|\w+/javascript", re.IGNORECASE)
 _PARAMETER_NAME: Final = re.compile(rb"&([^&=]*)=")
 # Identifiers that `path_pattern` keeps: a random token such as `aB3xK9`, and the number in `order-17`.
@@ -140,9 +134,7 @@ class ResultSampler:
 
 def has_waited_in_vain(head: RequestHead, waited_s: float) -> bool:
     """Return whether it is a failure if the client leaves after this wait, as it is not for a long poll."""
-    return waited_s >= GAVE_UP_S and (
-        not is_long_poll(head) or client_timeout(head.fields.forwarded) != NEVER
-    )
+    return waited_s >= GAVE_UP_S and expects_prompt_response(head)
 
 
 def _classify_response(head: RequestHead, response: ResponseHead | None, status: int) -> RequestResult:
@@ -166,7 +158,7 @@ def _sample(record: Record, head: RequestHead, result: RequestResult, seconds: f
     path, _, query = head.target.partition(b"?")
     origin = crc32(head.method + b" " + record.host)
     names = b"&".join(_PARAMETER_NAME.findall(b"&" + query[:PATH_BYTES_MAX]))
-    has_auxiliary_path = _AUXILIARY_PATH.search(path[-PATH_BYTES_MAX:]) is not None
+    has_auxiliary_path = is_auxiliary_path(path)
     return RequestSample(
         url=crc32(b" url " + head.target, origin),
         page=crc32(b" page " + path + b"?" + names, origin),

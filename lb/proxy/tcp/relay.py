@@ -27,7 +27,7 @@ from lb.balance.retry import (
 from lb.balance.two_versions import BalancerKey
 from lb.errors import InternalError
 from lb.http.reply import Reply
-from lb.model import HTTPS, Route, sni_from_host
+from lb.model import HTTPS, NORMAL_IMPORTANCE, Route, sni_from_host
 from lb.net import postgres
 from lb.net.half_close import TransferProgress, timeout_after_backend_close
 from lb.net.listen_table import UNIX_PREFIX, ForbiddenBackendError
@@ -237,6 +237,18 @@ class Relay(SocketOwner):
 
     def is_safe_for_trial(self) -> bool:
         """Return True, because nothing is sent until an attempt has connected."""
+        return True
+
+    def importance(self) -> int:
+        return NORMAL_IMPORTANCE
+
+    def memory_bytes(self) -> int:
+        return len(self._early)
+
+    def kind(self) -> bytes:
+        return b""
+
+    def is_lasting(self) -> bool:
         return True
 
     def on_tier_changed(self, upstream: LiveUpstream) -> None:

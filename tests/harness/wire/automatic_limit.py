@@ -1,0 +1,31 @@
+"""Imposes the automatic limit on a proxy, without the collapse that normally precedes it."""
+
+from __future__ import annotations
+
+from math import inf
+from time import monotonic
+
+from harness.wire.proxy import Proxy, until
+from lb.balance.load_figures import WATCHED_UNTIL
+from lb.balance.overload.figures import GOVERNED_AT, GOVERNOR, PLACE_S, PLACES
+from lb.balance.record_table import RecordLease
+
+
+def impose_limit(proxy: Proxy, places: float, place_s: float = inf) -> None:
+    """Act as another worker that governs the upstream `app`, and wait until the proxy follows it."""
+    upstream = proxy.server.config.upstreams["app"]
+
+    def govern() -> None:
+        words = RecordLease(upstream.load.table, "overload app", monotonic()).words
+        words[GOVERNOR], words[GOVERNED_AT], words[PLACES], words[PLACE_S] = -1.0, inf, float(places), place_s
+        upstream.load.words[WATCHED_UNTIL] = inf
+        proxy.server.worker.deadlines.wake()
+
+    proxy.call(govern)
+    until(lambda: proxy.call(lambda: upstream.overload.places == places), "the automatic limit")
+
+
+def await_queue(proxy: Proxy, length: int) -> None:
+    """Wait until this many requests of the upstream `app` are queued."""
+    queue = proxy.server.config.upstreams["app"].dispatcher.queue
+    until(lambda: proxy.call(lambda: len(queue) == length), f"{length} queued requests")
