@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 
 import pytest
 
@@ -129,6 +130,18 @@ def test_each_reason_is_shown_and_ends_by_itself(estate: AdminHarness) -> None:
     assert (other["state"], other["out_of_service"]) == ("draining", "machine 10.0.0.1")
     assert other["reason"].endswith("machine 10.0.0.1 is out of service: kernel patch")
     assert "stay drained for another reason: one 10.0.0.1:80 (corrupts orders)" in enabled
+
+
+def test_only_a_second_end_of_a_backend_ends_the_downgrade_window(estate: AdminHarness) -> None:
+    store, path = estate.instance.memory_store, "/v1/upstreams/one/backends/10.0.0.1:80"
+    store.registry = replace(store.registry, feature_level=2)
+
+    drain = estate.ask("PATCH", f"{path}?for=10m&note=disk", {"state": "draining"}).plain["backend"]
+    weighted = estate.ask("PATCH", f"{path}?note=load", {"weight": 2}).plain["backend"]
+    assert (store.registry.feature_level, weighted["reason"].endswith(": disk")) == (2, True)
+
+    ends = estate.ask("PATCH", f"{path}?for=24h", {"weight": 3}).plain["backend"]["ends"]
+    assert ends["state"] == drain["until"] < ends["weight"]
 
 
 def test_reading_an_upstream_again_does_not_examine_its_backends(

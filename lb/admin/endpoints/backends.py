@@ -30,6 +30,7 @@ from lb.admin.framework.operation_decorator import BACKEND, UPSTREAM, WRITE_PARA
 from lb.admin.peers.peer_calls import abort_backend_requests_cluster_wide, members_using_upstream
 from lb.admin.views import canonical_backend_key, require_upstream
 from lb.admin.writes import WriteHandlers, parse_address, request_actor
+from lb.cluster.log.registry_store import RefusedError
 from lb.cluster.membership.calls import RenewBackendLease
 from lb.config.values.value_types import NAME, NAME_HINT
 from lb.model import State
@@ -42,6 +43,7 @@ from lb.registry.commands import (
     RemoveBackend,
     RemoveUpstream,
 )
+from lb.registry.timed_changes import SEPARATE_FIELDS_LEVEL, meets_other_override
 from lb.registry.values import Actor
 from lb.support.error_text import truncate_for_error
 from lb.support.wall_clock import wall_time
@@ -104,7 +106,23 @@ class BackendHandlers(WriteHandlers):
         duration = parse_seconds(request.query.get("for"), "for")
         common = self._writes.common_command_fields(request)
         command = PatchBackend(key=key, fields=fields, duration_s=duration, **common)
-        return await self._writes.write(request, command)
+        warning = "" if query_flag(request, "dry_run") else await self._separate_ends(command)
+        return await self._writes.write(request, command, warning)
+
+    async def _separate_ends(self, command: PatchBackend) -> str:
+        """Raise the feature level if the backend would get a second end. Return a warning if that fails."""
+        registry = self._instance.store.registry
+        entry = registry.upstreams.get(command.upstream)
+        backend = entry.backends.get(command.key) if entry else None
+        if command.duration_s is None or registry.feature_level >= SEPARATE_FIELDS_LEVEL:
+            return ""
+        if backend is None or not meets_other_override(backend, command.fields):
+            return ""
+        try:
+            await self._instance.cluster.member.require_feature_level(SEPARATE_FIELDS_LEVEL, command.by)
+        except RefusedError:
+            return "a member runs an older version, so all temporary changes of the backend end together"
+        return ""
 
     @Operation("DELETE", BACKEND, Permission.REGISTER, params=f"{WRITE_PARAMS} now")
     async def delete_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:

@@ -13,6 +13,7 @@ from lb.cluster.transport.peers import PeerTransport
 from lb.cluster.transport.rpc import Call, Replies
 from lb.config.sections.schema import Cluster
 from lb.registry.state import Registry
+from lb.registry.values import Actor
 from lb.support.fast_dataclass import dataclass
 
 
@@ -38,6 +39,9 @@ class LocalMember(Protocol):
 
     async def make_durable(self, revision: int, seconds: float = ...) -> bool:
         """Ensure that an applied `revision` survives a restart without a quorum."""
+
+    async def require_feature_level(self, level: int, by: Actor) -> None:
+        """Raise the feature level if it is below `level`."""
 
     async def wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Wait for a condition on the registry or the leader, and return whether it became true."""

@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import re
+import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
+from websockets.exceptions import ConnectionClosed
+from websockets.sync.client import connect
+from websockets.sync.server import ServerConnection
+from websockets.sync.server import serve as serve_websockets
 
+from e2e.backends.test_discovery import Serve, serve  # noqa: F401
 from e2e.conftest import Make
-from harness.daemons.daemon import TOKEN, Backend, Daemon, until
+from harness.daemons.daemon import TOKEN, WAIT_TIMEOUT_S, Backend, Daemon, until
 from harness.daemons.programs import lb
+from lb.errors import ExitCode
 
 HEALTH = 'health = { path = "/healthz", interval = "200ms", timeout = "10s" }\n'
 FIRST = ("--machine", "127.0.0.11")
@@ -41,6 +50,40 @@ def backends_of(one: Daemon) -> dict[str, dict]:
 def succeed(one: Daemon, *words: str) -> None:
     result = lb(one, *words)
     assert result.status == 0, result.err
+
+
+def test_only_the_pods_of_a_zone_drain(machines: list[Backend], serve: Serve, daemon: Make) -> None:  # noqa: F811
+    pods = [{"addresses": [f"127.0.0.1{each.name}"]} for each in machines]
+    item = {
+        "metadata": {"name": "web-1"},
+        "addressType": "IPv4",
+        "ports": [{"port": machines[0].port}],
+        "endpoints": pods,
+    }
+    port = serve(lambda _: {"metadata": {"resourceVersion": "1"}, "items": [item]})
+    more = f'[kubernetes]\nserver = "http://127.0.0.1:{port}"\n'
+    more += '[zones]\na = "127.0.0.11/32"\nb = "127.0.0.12/31"\n'
+    one = daemon(config(["kubernetes://shop/web"], more), workers=1).start()
+    until(lambda: serving(one) == "123", "all pods serve")
+
+    with ThreadPoolExecutor() as pool:
+        held = [pool.submit(one.ask, "/hold") for _ in machines]
+        assert all(each.holding.wait(WAIT_TIMEOUT_S) for each in machines)
+        early = lb(one, "backend", "drain", "--zone", "a", "--wait", "100ms")
+        machines[0].hold.set()
+        succeed(one, "backend", "drain", "--zone", "a", "--wait", "30s")
+        for each in machines:
+            each.hold.set()
+        assert sorted(each.result().text for each in held) == ["1", "2", "3"]
+
+    assert (early.status, "1 request to app" in early.err) == (ExitCode.UNCONFIRMED, True)
+    assert serving(one) == "23"
+    service = one.admin("/v1/upstreams/app").json()["backends"][0]
+    assert (service["state"], service["usable"]) == ("active", True)
+    assert [each["out_of_service"] for each in service["endpoints"]] == ["zone a", None, None]
+    assert lb(one, "backend", "drain", "--zone", "b").status == ExitCode.REFUSED
+    succeed(one, "backend", "enable", "--zone", "a")
+    assert serving(one) == "123"
 
 
 def test_sessions_and_panic_mode_leave_a_machine_alone(machines: list[Backend], daemon: Make) -> None:
@@ -143,3 +186,32 @@ def test_a_machine_stays_out_through_an_upgrade_and_a_restore(
     succeed(one, "backend", "enable", *FIRST)
     machines[1].healthy = False
     assert "the backup would take app down" in lb(one, "restore", drained, "--yes").err
+
+
+def test_waiting_reports_websockets_and_follows_new_timeouts(daemon: Make) -> None:
+    def listen(connection: ServerConnection) -> None:
+        with suppress(ConnectionClosed):
+            connection.recv()
+
+    with serve_websockets(listen, "127.0.0.11", 0) as server, ExitStack() as stack:
+        thread = threading.Thread(target=server.serve_forever)
+        thread.start()
+        stack.callback(thread.join, WAIT_TIMEOUT_S)
+        stack.callback(server.shutdown)
+        address = f"127.0.0.11:{server.socket.getsockname()[1]}"
+        timeouts = 'drain = {{ soft_timeout = "{}", timeout = "{}" }}\n'
+        one = daemon(config([address], timeouts.format("20m", "50m")), workers=2).start()
+        clients = [stack.enter_context(connect(f"ws://127.0.0.1:{one.port}/", proxy=None)) for _ in range(3)]
+        until(lambda: backends_of(one)[address]["in_flight"] == 3, "the WebSockets are counted")
+
+        for target in (FIRST, ("app", address)):
+            early = lb(one, "backend", "drain", *target, "--force", "--wait", "100ms")
+            assert early.status == ExitCode.UNCONFIRMED
+            assert "is not drained yet: 3 WebSockets" in early.err
+            assert re.search(r"closed within (49|50)m.*, starting in (19|20)m", early.err), early.err
+
+        one.write(config([address], timeouts.format("1s", "1s")))
+        succeed(one, "reload")
+        succeed(one, "backend", "drain", *FIRST, "--wait", "30s")
+        with pytest.raises(ConnectionClosed):
+            clients[0].recv(WAIT_TIMEOUT_S)
