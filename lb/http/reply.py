@@ -63,3 +63,6 @@ def make_reply(
     draft.__class__ = Reply
     reply: Reply = draft
     return reply
+
+
+AWAITS_ROLLOUT: Final = Reply(503, "internal_error", "this instance has not applied its cluster's config")

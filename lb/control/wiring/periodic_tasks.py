@@ -45,6 +45,7 @@ class PeriodicTasks:
         begin(lambda: policy.watch(on_backends_change))
         if components.config.cluster is not None:  # Adding this section requires a restart.
             publish = components.publisher.schedule_publish
+            begin(lambda: components.new_member.run(publish))
             begin(lambda: poll_for_stable_change(lambda: member.connected_instances, publish))
         if components.load_sharing is not None:
             self._begin_once_used(components.load_sharing.run, components.load_sharing.is_enabled)

@@ -266,7 +266,6 @@ def test_late_member_applies_the_rollout_or_keeps_its_last_good_config(three: Cl
     newcomer = three.followers()[0]
     asked = next(each for each in three if each is not newcomer)
     newcomer.end()
-    newcomer.wipe()
     (newcomer.directory / "web.key").unlink()
     rollout = offer(asked, config).json()
     assert newcomer.name not in rollout["votes"]
