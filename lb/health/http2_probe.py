@@ -25,6 +25,10 @@ GRPC_UNIMPLEMENTED: Final = "12"  # UNIMPLEMENTED
 GRPC_NOT_FOUND: Final = "5"  # NOT_FOUND
 
 
+class Http1BackendError(ProbeError):
+    """The backend answered in HTTP/1."""
+
+
 @dataclass(slots=True)
 class ProbeResponse:
     """The response received so far. `headers` holds both headers and trailers."""
@@ -68,7 +72,7 @@ async def send_request(
         if not data:
             raise ProbeError("the backend closed the connection without a response")
         if data.startswith(b"HTTP/1"):
-            raise ProbeError("the backend uses HTTP/1.1: remove the upstream's `protocol` setting")
+            raise Http1BackendError("the backend uses HTTP/1.1")
         engine.receive_data(data)
         await connection.send(engine.data_to_send())
         if any(response.handle_event(event) for event in engine.events()):

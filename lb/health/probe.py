@@ -201,14 +201,26 @@ async def _run_check(target: ProbeTarget) -> ProbeResult:
             return await _probe_redis(target)
         return await _probe_with_request(target)
     except ProbeError as error:
-        reason = str(error)
-        if isinstance(error, http1_probe.NoResponseError) and target.tls is None:
-            reason += f"; if the backend uses TLS, {_enable_tls_hint(target.check)}; {FASTCGI_HINT}"
+        reason = f"{error}{_protocol_hint(error, target)}"
     except OSError as error:
         reason, inconclusive = _format_connect_error(error), _is_local_resource_error(error, target)
         if target.scripts is not None and error.errno == errno.EACCES and target.address.startswith("unix:"):
             reason = SOCKET_PERMISSION_HINT
     return ProbeResult(False, " ".join(reason.split())[:REASON_MAX], inconclusive)
+
+
+def _protocol_hint(error: ProbeError, target: ProbeTarget) -> str:
+    """Return advice to append to `error` if the check may be using the wrong protocol, or else ""."""
+    check = target.check
+    if isinstance(error, http1_probe.NoResponseError) and target.tls is None:
+        return f"; if the backend uses TLS, {_enable_tls_hint(check)}; {FASTCGI_HINT}"
+    if check.type == "http" and check.protocol is not None:
+        return ": remove health.protocol" if isinstance(error, http2_probe.Http1BackendError) else ""
+    if check.type == "http" and check.port is not None and (target.http2 or target.scripts is not None):
+        return '; if that port uses HTTP/1.1, set health.protocol = "http/1.1"'
+    if isinstance(error, http2_probe.Http1BackendError):
+        return ": remove the upstream's `protocol` setting"
+    return ""
 
 
 async def _probe_with_request(target: ProbeTarget) -> ProbeResult:

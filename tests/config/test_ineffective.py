@@ -50,6 +50,7 @@ def config_with(settings: str) -> str:
         ("u.health = {}", "health has no effect"),
         ("u.health.interval = '1s'", "health has no effect"),
         ("u.health = { type = 'tcp', path = '/' }", "health.path has no effect"),
+        ("u.health = { type = 'grpc', protocol = 'http/1.1' }", "health.protocol has no effect"),
         ("u.health = { type = 'tcp', host = 'a' }", "health.host has no effect"),
         ("u.health = { type = 'grpc', body = 'ok' }", "health.body has no effect"),
         ("u.health = { type = 'grpc', expect = 200 }", "health.expect has no effect"),

@@ -14,6 +14,8 @@ SITE = '[site.shop]\nhost = "shop.test"\ntls = false\nbackends = "127.0.0.1:9001
         ('plugins = { use = "redirect", to = "https://other.test{path}?{query}" }', 1),
         ('plugins = { use = "headers", request.set.X-A = "${VALUE}" }', 2),
         ('plugins = { use = "headers", response.append.X-A = "{protocol}" }', 2),
+        ('health = { path = "/" }', 1),
+        ('health = { path = "/", protocol = "h2" }', 3),
         ('plugins = { use = "header_filter", deny.referer = "*spam*" }', 2),
         ('[plugins]\nuse = { use = "redirect_map", paths."/a" = "/b" }', 2),
     ],

@@ -294,7 +294,9 @@ def test_http2_health_check_requests_a_path() -> None:
         assert probe(origin.address, {"type": "grpc"}).reason.endswith(hint)
         assert not probe(origin.address, {"path": "/up", "host": "b"}).reason.endswith(hint)
     with Origin(response_script(response())) as origin:
-        assert "the backend uses HTTP/1.1" in probe(origin.address, {"path": "/up"}).reason
+        assert "HTTP/1.1: remove the upstream's" in probe(origin.address, {"path": "/up"}).reason
+        other_port = {"path": "/up", "port": int(origin.address.rpartition(":")[2])}
+        assert probe("127.0.0.1:1", other_port).reason.endswith('set health.protocol = "http/1.1"')
 
 
 def misdirected(h2: H2Connection, event: RequestReceived, _: int) -> None:

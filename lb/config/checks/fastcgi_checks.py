@@ -130,10 +130,12 @@ def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[ConfigFi
     for key in overridden_keys(upstream, defaults, *reasons):
         yield no_effect_finding(key, f"{_WITH_FASTCGI}, {reasons[key]}")
     health = upstream.health
+    uses_http = upstream.check_protocol != FASTCGI
     conflicts = {
         "proxy_protocol": upstream.proxy_protocol != "off",
-        "health.proxy_protocol": health is not None and health.proxy_protocol,
-        "health.tls": health is not None and health.tls,
+        "health.protocol": health is not None and uses_http and health.port is None,
+        "health.proxy_protocol": health is not None and health.proxy_protocol and not uses_http,
+        "health.tls": health is not None and health.tls and not uses_http,
         "health.type": health is not None and health.type == "grpc",
     }
     for key in filter(conflicts.get, conflicts):

@@ -44,6 +44,7 @@ _HEALTH_KEY_TYPES: Final = {
     "path": ("http",),
     "expect": ("http",),
     "method": ("http",),
+    "protocol": ("http",),
     "body": ("http", "tcp"),
     "send": ("tcp",),
     "headers": ("http", "grpc"),

@@ -149,6 +149,12 @@ class Health(Section):
     port: Annotated[int, Integer(1, 65535)] | None = setting(
         None, "Port to send health checks to. Defaults to the backend's port.", 8081
     )
+    protocol: Annotated[str, Choice(("http/1.1", "h2"))] | None = setting(
+        None,
+        'Protocol of an "http" health check, for example on another `port`. Defaults to the upstream\'s'
+        " `protocol`.",
+        "http/1.1",
+    )
     tls: Bool | None = setting(
         None,
         "Use TLS for health checks, with the settings of the upstream's tls table. By default, checks use"
@@ -673,6 +679,12 @@ class Upstream(UpstreamKeys):
         ' one. With "stop", the instance resets the upstream\'s connections and queues new connections.'
         ' In a cluster, primary = "elect" requires this key.',
     )
+
+    @property
+    def check_protocol(self) -> str:
+        """The protocol of an "http" health check."""
+        is_http = self.health is not None and self.health.type == "http"
+        return (is_http and self.health and self.health.protocol) or self.protocol
 
     @property
     def can_prefer_zone(self) -> bool:

@@ -35,6 +35,8 @@ def _uses_of_level_3(tree: dict[str, Any], config: Config) -> Iterator[bool]:
     yield from (upstream.failover is not None for upstream in config.upstream.values())
     yield from ("automatic" in upstream.limits.model_fields_set for upstream in config.upstream.values())
     yield from ("importance" in route.model_fields_set for route in config.route.values())
+    for upstream in filter(None, (config.upstream_defaults, *config.upstream.values())):
+        yield upstream.health is not None and "protocol" in upstream.health.model_fields_set
 
 
 def _uses_of_level_2(tree: dict[str, Any], config: Config) -> Iterator[bool]:
