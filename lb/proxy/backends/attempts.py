@@ -409,9 +409,7 @@ class Attempts:
             decision = self._decide(failure, outcomes, now, replayable=replayable)
         if decision is RetryDecision.NO:
             return False
-        if self._needs_budget(decision):
-            self._uses_budget = True
-            upstream.budget.acquire()
+        self._draw_on_budget(decision)
         may_wait = may_wait and decision is RetryDecision.YES
         must_stay = self._must_retry_in_place(failure, endpoint, now, is_range_mismatch=is_range_mismatch)
         self.was_sent = False
@@ -463,6 +461,11 @@ class Attempts:
     def _needs_budget(self, decision: RetryDecision) -> bool:
         # The retry budget limits duplicated work, so it does not apply to unsent requests.
         return decision is RetryDecision.YES and self.was_sent and not self._uses_budget
+
+    def _draw_on_budget(self, decision: RetryDecision) -> None:
+        if self._needs_budget(decision):
+            self._uses_budget = True
+            self.first_tier().budget.acquire()
 
     def _may_retry_timeout(self) -> bool:
         # The attempt may still be running, so neither `non_idempotent` nor the budget's burst applies.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Container, Mapping, Sequence
 
-from lb.balance.retry import ROUTINE_FAILURES, Failure
+from lb.balance.retry import CONFIGURED_FAILURES, ERROR_KINDS, ROUTINE_FAILURES, Failure, RetryDecision
 from lb.balance.two_versions import NO_KEY, BalancerKey
 from lb.proxy.backends.attempts import AttemptOwner, Attempts
 from lb.proxy.backends.endpoint import LiveEndpoint, QueuedRequest
@@ -44,6 +44,13 @@ def pick_preferred(
     for tier in tiers_of(first):
         if (live := tier.pick_preferred(name, excluded, key, now)) is not None:
             return live
+    return None
+
+
+def _first_with_untried(tiers: list[LiveUpstream], tried: Sequence[LiveEndpoint]) -> LiveUpstream | None:
+    for tier in tiers:
+        if tier.is_usable and tier.dispatcher.has_usable(tried):
+            return tier
     return None
 
 
@@ -109,6 +116,7 @@ class FailoverAttempts(Attempts):
             if tier is not first:
                 tier.active += 1
             self._upstream = tier
+            self._needs_place = False  # Each tier has its own automatic limit.
             self._record.failover = "" if tier is first else tier.name
             self._owner.on_tier_changed(tier)
         if self.preferred is None and wanted is not None:
@@ -158,14 +166,49 @@ class FailoverAttempts(Attempts):
 
     # Retrying.
 
-    def _tier_with_untried(self, tried: Sequence[LiveEndpoint]) -> LiveUpstream | None:
-        for tier in tiers_of(self._first):
-            if tier.is_usable and tier.dispatcher.has_usable(tried):
-                return tier
-        return None
+    def try_retry(
+        self,
+        failure: Failure,
+        endpoint: LiveEndpoint,
+        now: float,
+        *,
+        replayable: bool,
+        is_range_mismatch: bool = False,
+    ) -> bool:
+        if super().try_retry(
+            failure, endpoint, now, replayable=replayable, is_range_mismatch=is_range_mismatch
+        ):
+            return True
+        return failure not in CONFIGURED_FAILURES and self._try_next_tier(
+            failure, endpoint, now, replayable=replayable
+        )
+
+    def _try_next_tier(
+        self, failure: Failure, endpoint: LiveEndpoint, now: float, *, replayable: bool
+    ) -> bool:
+        """
+        Give a request that has run out of attempts one more in a later tier, by the rules of a first retry.
+
+        When a whole pool dies, its broken connections can use up any number of attempts.
+        """
+        tiers = tiers_of(self._first)
+        later = tiers[tiers.index(self._upstream) + 1 :] if self._upstream in tiers else []
+        tier = _first_with_untried(later, self._tried)
+        if tier is None:
+            return False
+        decision = self._decide(failure, [failure.value], now, replayable=replayable)
+        if decision is RetryDecision.NO:
+            return False
+        self._draw_on_budget(decision)
+        self.was_sent = False
+        self._enter(tier, now)
+        if not super()._try_retry_elsewhere(failure, endpoint, now, may_wait=False):
+            return False
+        tier.worker.view[endpoint.retries[ERROR_KINDS[failure]]] += 1
+        return True
 
     def _can_serve_elsewhere(self, tried: Sequence[LiveEndpoint], now: float) -> bool:
-        tier = self._tier_with_untried(tried)
+        tier = _first_with_untried(tiers_of(self._first), tried)
         if tier is None or tier is self._upstream:
             return super()._can_serve_elsewhere(tried, now)
         entry = QueuedRequest(tier, self, self._record.client_address, NO_KEY, NEVER, None, tried)
@@ -176,7 +219,7 @@ class FailoverAttempts(Attempts):
         self, failure: Failure, endpoint: LiveEndpoint, now: float, *, may_wait: bool
     ) -> bool:
         if failure not in ROUTINE_FAILURES:
-            tier = self._tier_with_untried([*self._tried, endpoint])
+            tier = _first_with_untried(tiers_of(self._first), [*self._tried, endpoint])
             if tier is None and may_wait:
                 tier = self._first
             if tier is not None and tier is not self._upstream:

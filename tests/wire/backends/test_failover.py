@@ -162,6 +162,10 @@ def test_panic_stays_in_a_partly_healthy_tier_and_in_the_first_if_none_is_usable
         for down in ("abc", "abcds"):
             tiers.set_down(*down)
             assert {tiers.get() for _ in range(8)} == set("abcd")
+            until(lambda: tiers.total("lb_upstream_panic", upstream="app"), "the report of panic mode")
+        tiers.set_down(*"abcd")
+        assert tiers.get() == "s"
+        until(lambda: not tiers.total("lb_upstream_panic", upstream="app"), "the end of panic mode")
 
 
 def test_an_ejected_endpoint_of_a_skipped_tier_gets_its_trial(stack: ExitStack) -> None:
@@ -217,6 +221,24 @@ def test_a_request_that_may_have_had_an_effect_does_not_move_on(stack: ExitStack
     with chain((MAIN, [Endpoint("a", closing.address)]), (STANDBY, [named(stack, "s")])) as tiers:
         assert tiers.proxy.talk(POST).startswith(b"HTTP/1.1 502")
         assert tiers.get() == "s"
+
+
+@pytest.mark.parametrize(("attempts", "tries", "status"), [(1, 1, 502), (2, 3, 200)])
+def test_broken_connections_that_use_up_the_attempts_leave_one_for_the_standby(
+    stack: ExitStack, attempts: int, tries: int, status: int
+) -> None:
+    closing = [
+        stack.enter_context(Origin(lambda connection, _: connection.request() and None)) for _ in "abc"
+    ]
+    main = (
+        replace(MAIN, retries=Retries(attempts)),
+        [Endpoint(each.address, each.address) for each in closing],
+    )
+    with chain(main, (STANDBY, [named(stack, "s")])) as tiers:
+        ask(tiers.proxy)
+        (line,) = logged(tiers.proxy)
+        assert (len(line["tries"]), line["status"]) == (tries, status)
+        assert tiers.total("lb_retries_total") == tries - 1
 
 
 def test_a_stale_connection_is_no_reason_to_fail_over(stack: ExitStack) -> None:
