@@ -149,6 +149,7 @@ class EndpointLike(Protocol):
 
 
 _UP: Final = frozenset({Health.HEALTHY, Health.UNCHECKED})
+_LOST: Final = FAILING - {Health.STARTING}
 
 
 def eligible_endpoints[E: EndpointLike](
@@ -198,11 +199,7 @@ def eligible_endpoints[E: EndpointLike](
     chosen = chosen or healthy
     if chosen:
         in_use = {*chosen, *healthy}
-        active = [
-            (endpoint, health)
-            for endpoint, health in active
-            if health is Health.UNHEALTHY or endpoint in in_use
-        ]
+        active = [(endpoint, health) for endpoint, health in active if health in _LOST or endpoint in in_use]
     only_backups = all(endpoint.backup for endpoint in chosen or [one for one, _ in active])
     total = usable = 0
     for endpoint, health in active:

@@ -58,6 +58,7 @@ METHODS_WITH_BODY = frozenset({"POST", "PUT", "PATCH"})  # Servers expect a Cont
 LOGIN_STATUSES = frozenset({401, 403})  # These responses say nothing about the server's role.
 # How a closed port, a firewall's rejection over IPv4 or IPv6, and a missing Unix socket fail a connection.
 REFUSALS = frozenset({errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.EACCES, errno.ENOENT})
+UNREACHABLE = frozenset({errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT})
 
 PLAIN_TO_TLS = rb"(?i)plain HTTP request was sent|speaking plain HTTP|HTTP request to an HTTPS"
 BAD_HOST_STATUSES = frozenset({400, 403, 404, 421})  # Typical responses to an unknown Host.
@@ -144,6 +145,7 @@ class ProbeResult(NamedTuple):
         denied: The probe failed although the server gave a valid answer, as a replica does when it is
             asked whether it is the primary. False if the server was unreachable or refused the login.
         role: What a Redis server reported about itself.
+        unanswered: The probe timed out, or the machine was unreachable.
     """
 
     ok: bool
@@ -151,6 +153,7 @@ class ProbeResult(NamedTuple):
     inconclusive: bool = False
     denied: bool = False
     role: Role | None = None
+    unanswered: bool = False
 
 
 async def run_probe(target: ProbeTarget) -> ProbeResult:
@@ -189,7 +192,7 @@ async def _own_port_refusal(target: ProbeTarget) -> ProbeResult | None:
 
 
 async def _run_check(target: ProbeTarget) -> ProbeResult:
-    inconclusive = False
+    inconclusive = unanswered = False
     try:
         if target.is_new_version and (target.check.port is not None or target.code is not None):
             await _probe_own_port(target)
@@ -204,9 +207,10 @@ async def _run_check(target: ProbeTarget) -> ProbeResult:
         reason = f"{error}{_protocol_hint(error, target)}"
     except OSError as error:
         reason, inconclusive = _format_connect_error(error), _is_local_resource_error(error, target)
+        unanswered = error.errno in UNREACHABLE
         if target.scripts is not None and error.errno == errno.EACCES and target.address.startswith("unix:"):
             reason = SOCKET_PERMISSION_HINT
-    return ProbeResult(False, " ".join(reason.split())[:REASON_MAX], inconclusive)
+    return ProbeResult(False, " ".join(reason.split())[:REASON_MAX], inconclusive, unanswered=unanswered)
 
 
 def _protocol_hint(error: ProbeError, target: ProbeTarget) -> str:

@@ -88,6 +88,7 @@ OUTCOME_DESCRIPTIONS: Final = {
         " a TCP connection stayed idle after the backend had closed."
     ),
     "websocket_age": "Accord closed a WebSocket that had reached `websocket_age_max`.",
+    "stream_age": "Accord ended a TCP connection or a gRPC call that had reached `stream_age_max`.",
     "shutdown": (
         "Accord aborted the request because the instance was shutting down, or because the "
         "backend was being drained or removed (503)."
@@ -97,7 +98,8 @@ OUTCOME_DESCRIPTIONS: Final = {
         ' `without_quorum = "stop"`, this outcome also appears when the instance loses its quorum.'
     ),
     "backend_unhealthy": (
-        "Accord reset a TCP connection because its backend became unhealthy and `health.close` is set."
+        "Accord reset a TCP connection because its backend became unhealthy and `health.close` is set, or"
+        " ended a stream because of `health.close_streams`."
     ),
     "plugin_error": "A plugin failed while handling the request (500).",
     "internal_error": (

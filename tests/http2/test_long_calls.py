@@ -13,7 +13,7 @@ from h2.events import PingReceived, RequestReceived
 
 from harness.wire.proxy import DEADLINE_S, Connection, Origin, Proxy, until
 from http2.harness import Client, connect
-from lb.model import Health, Route, Upstream, UpstreamTimeouts
+from lb.model import Drain, Health, Route, State, Upstream, UpstreamTimeouts
 
 CALL = ((b"content-type", b"application/grpc"), (b"te", b"trailers"))
 MESSAGE = bytes(5)
@@ -145,3 +145,31 @@ def test_backend_that_responds_is_rarely_pinged_and_keeps_its_calls(
 
         assert is_delivering(server, client, stream)
         until(lambda: server.pings == pings, "the expected pings")
+
+
+def test_call_ends_at_its_maximum_age() -> None:
+    policy = replace(H2, stream_age_max=0.5)
+    with Origin(WatchServer()) as origin, Proxy([origin], upstream=policy) as proxy, connect(proxy) as client:
+        started = monotonic()
+        waiting = client.send(b"/hang", *CALL, method=b"POST")
+
+        assert client.wait(watch(client)).trailers[b"grpc-status"] == b"14"
+        assert monotonic() - started >= 0.4
+        assert not client.answers[waiting].ended
+        assert [each.end for each in proxy.server.worker.failed] == ["stream_age"]
+        assert not proxy.reading.refresh().total("lb_failures_total")
+
+
+@pytest.mark.parametrize("age_max", [0.0, 3600.0])
+def test_drain_closes_calls_gradually_only_if_they_have_a_maximum_age(age_max: float) -> None:
+    server, policy = WatchServer(), replace(H2, stream_age_max=age_max, drain=Drain(0.0, 3600.0))
+    with Origin(server) as origin, Proxy([origin], upstream=policy) as proxy, connect(proxy) as client:
+        stream, live = watch(client), proxy.backends[0]
+        proxy.install(endpoints=[replace(live.config, state=State.DRAINING)])
+        proxy.await_ticks(3)
+        proxy.call(lambda: live.close_due_connections(monotonic() + 3600.0))
+
+        if age_max:
+            assert client.wait(stream).trailers[b"grpc-status"] == b"14"
+        else:
+            assert is_delivering(server, client, stream)

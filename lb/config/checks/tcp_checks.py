@@ -53,7 +53,7 @@ def find_tcp_errors(config: Config) -> Iterator[ConfigFinding]:
     tcp, http = config.upstreams_by_use()
     defaults = config.upstream_defaults or Upstream()
     for name, upstream in config.upstream.items():
-        if name in tcp or upstream.health is not None:
+        if name in tcp or upstream.health is not None or upstream.stream_age_max:
             findings = _check_upstream(upstream, defaults, for_tcp=name in tcp, for_http=name in http)
             yield from prepend_key_path(("upstream", name), findings)
         if upstream.primary or upstream.without_quorum == STOP:
@@ -146,6 +146,15 @@ def _check_upstream(
             yield no_effect_finding(key, "on an upstream that only TCP connections use")
         if _asks_for_zone_preference(upstream, defaults):
             yield no_effect_finding("prefer_zone", "on an upstream that only TCP connections use")
+        if upstream.health is not None and overridden_keys(upstream, defaults, "health.close_streams"):
+            hint = "use health.close instead"
+            yield no_effect_finding(
+                "health.close_streams", "on an upstream that only TCP connections use", hint
+            )
+    has_no_streams = for_http and not for_tcp and upstream.protocol != "h2"
+    if has_no_streams and overridden_keys(upstream, defaults, "stream_age_max"):
+        hint = 'for gRPC, add protocol = "h2"; for WebSockets, use websocket_age_max'
+        yield no_effect_finding("stream_age_max", "without TCP connections or gRPC calls", hint)
     if upstream.health is None or not upstream.health.close or upstream.primary:
         return
     if for_tcp and upstream.panic_threshold:
@@ -155,7 +164,8 @@ def _check_upstream(
             'add panic_threshold = "0%" to the upstream',
         )
     elif for_http and not for_tcp and overridden_keys(upstream, defaults, "health.close"):
-        yield no_effect_finding("health.close", "on an upstream that only HTTP requests use")
+        hint = "remove it; to end the streams of a frozen backend, use health.close_streams"
+        yield no_effect_finding("health.close", "on an upstream that only HTTP requests use", hint)
 
 
 def _asks_for_zone_preference(upstream: Upstream, defaults: Upstream) -> bool:

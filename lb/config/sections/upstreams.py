@@ -209,6 +209,12 @@ class Health(Section):
         "Reset a backend's TCP connections when it becomes unhealthy, so that clients reconnect to another"
         ' backend. This key requires panic_threshold = "0%", and does not affect HTTP requests.',
     )
+    close_streams: Bool = setting(
+        False,
+        "End a backend's open HTTP streams, WebSockets and long polls once `fall` checks in a row have had no"
+        " answer, so that clients reconnect to another backend. An error status or a refused connection is an"
+        " answer.",
+    )
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Health:
@@ -341,7 +347,7 @@ class UpstreamTimeouts(Section):
     )
     stall: PositiveSeconds = setting(60.0, "Maximum time between two reads of a response body.")
     tunnel: PositiveSeconds = setting(
-        3600.0, "Idle timeout for WebSocket connections, server-sent event streams and TCP connections."
+        3600.0, "Idle timeout for WebSockets, server-sent event streams, gRPC calls and TCP connections."
     )
 
 
@@ -371,7 +377,8 @@ class Drain(Section):
         30.0,
         "Time from the start of draining during which in-flight requests are unaffected. After this time,"
         " they can still finish, but Accord closes the client's connection after the response. WebSockets,"
-        " event streams and TCP connections are closed gradually between this time and `timeout`.",
+        " event streams and TCP connections are closed gradually between this time and `timeout`. So are"
+        " gRPC calls, if `stream_age_max` is set.",
     )
     timeout: Seconds = setting(
         300.0,
@@ -587,6 +594,13 @@ class UpstreamKeys(Section):
         ' client can reconnect to another backend or instance. `"0s"` means no limit.',
         "6h",
     )
+    stream_age_max: Seconds = setting(
+        0.0,
+        "Maximum age of a TCP connection, or of a gRPC call from the start of its response, less up to 20% of"
+        " random jitter. Accord then resets the connection or ends the call with `UNAVAILABLE`, so that its"
+        ' client can reconnect to another backend. `"0s"` means no limit.',
+        "6h",
+    )
     outlier: Outlier = setting(
         Outlier(),
         "Outlier detection (passive health checks), which temporarily ejects backends whose requests fail.",
@@ -683,8 +697,8 @@ class Upstream(UpstreamKeys):
     @property
     def check_protocol(self) -> str:
         """The protocol of an "http" health check."""
-        is_http = self.health is not None and self.health.type == "http"
-        return (is_http and self.health and self.health.protocol) or self.protocol
+        check = self.health
+        return check.protocol if check and check.protocol and check.type == "http" else self.protocol
 
     @property
     def can_prefer_zone(self) -> bool:

@@ -36,7 +36,9 @@ def _uses_of_level_3(tree: dict[str, Any], config: Config) -> Iterator[bool]:
     yield from ("automatic" in upstream.limits.model_fields_set for upstream in config.upstream.values())
     yield from ("importance" in route.model_fields_set for route in config.route.values())
     for upstream in filter(None, (config.upstream_defaults, *config.upstream.values())):
-        yield upstream.health is not None and "protocol" in upstream.health.model_fields_set
+        yield "stream_age_max" in upstream.model_fields_set
+        if upstream.health is not None:
+            yield not upstream.health.model_fields_set.isdisjoint({"protocol", "close_streams"})
 
 
 def _uses_of_level_2(tree: dict[str, Any], config: Config) -> Iterator[bool]:

@@ -176,6 +176,15 @@ class ClientExchange(ExchangeBase):
     def is_event_stream(self) -> bool:
         """Whether the response is a stream that never finishes. See `is_reconnecting_event_stream`."""
 
+    @property
+    @abstractmethod
+    def has_age_limit(self) -> bool:
+        """Whether `stream_age_max` applies to the response, which means that its client can reconnect."""
+
+    @abstractmethod
+    def on_backend_unresponsive(self) -> None:
+        """End a stream, tunnel or long poll, which the ordinary timeouts would leave on a frozen backend."""
+
     @abstractmethod
     def end_if_session_moved(self, key: BalancerKey) -> None:
         """

@@ -37,6 +37,7 @@ from lb.proxy.backends.failover import FailoverAttempts
 from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.interfaces.backend import DEFAULT_KEY, PoolKey
 from lb.proxy.records.recent_requests import FAILED_STATUS
+from lb.proxy.sockets.age_limit import AgeLimit
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.keepalive import DEAD_PEER_S, set_tcp_keepalive
 from lb.proxy.sockets.own_sockets import CONTROL, Hop
@@ -94,6 +95,7 @@ class Relay(SocketOwner):
     """Relays one client connection to a backend, and records the outcome."""
 
     __slots__ = (
+        "_age_limit",
         "_attempts", "_backend", "_connection", "_early", "_hop", "_keepalive_at", "_key", "_kind",
         "_logged", "_progress_at", "_record", "_state", "_stats", "_task", "_transfer", "_unacked",
         "_uploaded_at_fin", "_upstream", "_worker", "client", "deadline",
@@ -123,6 +125,7 @@ class Relay(SocketOwner):
         self._unacked = 0  # The unacknowledged bytes at `_progress_at`.
         self._uploaded_at_fin = _NO_FIN  # The bytes that the client had sent when the backend finished.
         self._transfer: TransferProgress | None = None  # See `_follow_transfer`.
+        self._age_limit: AgeLimit | None = None
         self._backend: RelaySocket | None = None
         client = self.client = RelaySocket(self, stats.bytes_in, connection.started)
         client.transport = connection.transport
@@ -361,6 +364,8 @@ class Relay(SocketOwner):
             self._worker.meters.observe(self._stats.connect_seconds, seconds)
         upstream.outliers.record_success(upstream, endpoint, self._attempts.started, now)
         self._attempts.open_stream(CONNECTED_STATUS, now)
+        if age_max := upstream.policy.stream_age_max:
+            self._age_limit = AgeLimit(age_max, self._on_too_old, self._worker.deadlines, self._worker.rng)
         backend.active_at = now
         self._keepalive_at = now + KEEPALIVE_AFTER_S
         self.deadline = min(self._keepalive_at, now + self._idle_timeout_s())
@@ -374,6 +379,9 @@ class Relay(SocketOwner):
             backend.transport.write(data)
         if client.eof:
             self.on_eof(client)
+
+    def _on_too_old(self, now: float) -> None:
+        self.cut("stream_age")
 
     def _idle_timeout_s(self) -> float:
         if self._kind is StreamKind.POSTGRES_CANCEL:  # A PostgreSQL server closes immediately.
@@ -568,6 +576,9 @@ class Relay(SocketOwner):
         self._attempts = NO_ATTEMPTS
         self.deadline = NEVER
         self._worker.deadlines.unwatch(self)
+        if self._age_limit is not None:
+            self._age_limit.cancel()
+            self._age_limit = None
         self._close_and_log(now, reset=reset)
 
     def _close_and_log(self, now: float, *, reset: bool) -> None:
