@@ -155,6 +155,7 @@ Accord also hides headers whose names end in `-key`, except those ending in `ide
 If a URL contains a user name or password, Accord rejects the request and logs those credentials as `***`.
 
 Query parameters that hold credentials are also replaced with `***`, in the request and in URLs in headers.
+So are those after a `;` in the path, such as `;jsessionid=`.
 To show them, add `"query:NAME"`, or `"query"` for all, to `access_log.reveal`; the daemon log always hides \
 them.
 If a query has more than 512 parameters, the rest may be hidden unread.
