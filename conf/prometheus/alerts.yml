@@ -83,7 +83,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Requests are queued for a backend of {{ $labels.upstream }}"
-          do: "Run `lb status`. If the backends are healthy, add more or raise limits.requests_per_backend."
+          do: "Run `lb status`. If the backends are healthy, check what they depend on, and add more."
       - alert: LbShedding
         expr: lb_worker_shed_ratio > 0
         for: 1m

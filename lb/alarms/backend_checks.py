@@ -9,6 +9,7 @@ from lb.admin.controller_api import ControllerApi, PrimaryState
 from lb.admin.stats.backend_comparison import BackendKey, BackendTraffic
 from lb.admin.stats.backend_status import BackendStatus, StatusReader, unanswered_former_primary
 from lb.admin.stats.recent_stats import TrafficStats
+from lb.admin.stats.slowdowns import automatic_limits
 from lb.admin.views import upstream_entry
 from lb.alarms.active import Finding
 from lb.alarms.backend_watch import Diagnosis
@@ -36,6 +37,7 @@ def backend_findings(
     """Yield the problems of the configured upstreams. This reads the status of every backend."""
     problems = stats.problem_backends()
     panics = stats.figures.totals.sum_by("lb_upstream_panic", "upstream")
+    limits = automatic_limits(stats.figures)
     wall_offset = wall_time() - monotonic()
     for name, upstream in instance.config.upstream.items():
         reader = StatusReader(instance, name)
@@ -67,6 +69,7 @@ def backend_findings(
                 current,
                 symptoms.get(name, Symptoms()),
                 is_panic=(name,) in panics,
+                limit=limits.get(name, ""),
                 wall_offset=wall_offset,
             )
         if expired := sum(each.suspect for each in backends.values()):

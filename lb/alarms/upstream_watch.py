@@ -48,10 +48,7 @@ CHECK_CAUSES: Final = {
     "status 5": "check-5xx",
     "status 4": "check-4xx",
 }
-LIMIT_ADVICE: Final = (
-    "set limits.requests_per_backend to the number of requests that one backend can process concurrently"
-    " (its workers times their threads), divided by the number of instances that receive traffic"
-)
+OVERLOAD_ADVICE: Final = "unless a dependency such as the database is slow, add backends"
 
 
 class Symptoms(NamedTuple):
@@ -236,27 +233,31 @@ def upstream_findings(
     symptoms: Symptoms,
     *,
     is_panic: bool,
+    limit: str = "",
     wall_offset: float = 0.0,
 ) -> Iterator[Finding]:
     """
     Yield the problems of an upstream as a whole. Requests and health checks raise the same alarm.
 
-    `wall_offset` turns the monotonic times of `symptoms` into the Unix times of `backends`.
+    Args:
+        limit: The description of the upstream's automatic limit, while it has one.
+        wall_offset: Turns the monotonic times of `symptoms` into the Unix times of `backends`.
     """
     if detail := _describe_outage(backends, symptoms, wall_offset, is_panic=is_panic):
         delay_s = 0.0 if symptoms.is_down else delay_for_pending_checks(backends)
         if symptoms.is_down and not symptoms.cause and any(each.usable for each in backends):
             delay_s = inf  # This member has only resumed an outage, which may have ended.
         yield Finding(DOWN, name, f"{name} {detail}", detail, delay_s)
+    if effect := limit or _describe_overload(symptoms):
+        text = f"the backends of {name} are overloaded: {effect}; {OVERLOAD_ADVICE}"
+        yield Finding(OVERLOADED, name, text, effect)
+
+
+def _describe_overload(symptoms: Symptoms) -> str:
+    """Return the effect of an overload without an automatic limit, which waits until clients give up."""
     if symptoms.is_backlogged and not symptoms.is_severe:
-        effect = "most requests take several times as long as usual, or time out"
-        text = f"{effect}; unless a dependency such as the database is slow, add backends, and {LIMIT_ADVICE}"
-        yield Finding(OVERLOADED, name, f"the backends of {name} are overloaded: {text}", effect)
-    elif symptoms.is_rejecting or symptoms.is_severe:
-        effect = "many requests get 503 from the queue"
-        advice = f"add backends or, if they have spare capacity, {LIMIT_ADVICE}"
-        text = f"{effect}; unless a dependency such as the database is slow, {advice}"
-        yield Finding(OVERLOADED, name, f"the backends of {name} are overloaded: {text}", effect)
+        return "most requests take several times as long as usual, or time out"
+    return "many requests fail in the queue" if symptoms.is_rejecting or symptoms.is_severe else ""
 
 
 def delay_for_pending_checks(backends: Iterable[BackendStatus]) -> float:
@@ -309,7 +310,7 @@ def _describe_failures(in_service: int, usable: int, symptoms: Symptoms) -> str:
     if symptoms.cause in ("error", "broken") and usable < in_service:  # The others may fail in another way.
         text = f"{usable:,} of its {in_service:,} backends {PREDICATES[symptoms.cause][usable != 1]}"
         text += ", and no other is usable"
-    return f"{text}; {LIMIT_ADVICE}" if symptoms.is_backlogged else text
+    return f"{text}; {OVERLOAD_ADVICE}" if symptoms.is_backlogged else text
 
 
 def is_silent_to_checks(backend: BackendStatus) -> bool:

@@ -232,12 +232,17 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     # Queue and plugins.
     "lb_queue_length": _gauge("upstream", "Requests waiting for a backend in the upstream's queue."),
+    "lb_automatic_limit": _gauge(
+        "upstream",
+        "Concurrent requests that the automatic limit admits to all of the upstream's backends, or 0 if they"
+        " are not overloaded.",
+    ),
     "lb_failovers_total": _counter(
         "upstream failover",
         "Requests and TCP connections for `upstream` that went to a backend of its later tier `failover`.",
     ),
     "lb_queue_rejections_total": _counter(
-        "upstream", "Requests that were not queued because the upstream's queue was full."
+        "upstream", "Requests that were refused or displaced because the upstream's queue was full."
     ),
     "lb_rate_limited_total": _counter("route", "Requests rejected by a rate limit."),
     "lb_plugin_errors_total": _counter("plugin hook", "Plugin hook calls that raised an exception."),

@@ -252,7 +252,7 @@ def test_invented_urls_take_a_fixed_amount_of_memory() -> None:
 
 @pytest.mark.parametrize("healthy_s", [0, 60])
 @pytest.mark.parametrize("load", [1.2, 1.5, 2.0])
-def test_collapse_under_load_names_the_limit(healthy_s: int, load: float) -> None:
+def test_collapse_under_load_names_the_remedy(healthy_s: int, load: float) -> None:
     requests = []
     for each in visits(0, healthy_s + 70, 30):
         wait_s = 0.2 + (load - 1) * max(0, each.at - healthy_s)
@@ -262,8 +262,15 @@ def test_collapse_under_load_names_the_limit(healthy_s: int, load: float) -> Non
     symptoms = simulate(requests)[healthy_s + 70]
     down, overloaded = upstream_findings("shop", [USABLE] * 3, symptoms, is_panic=False)
 
-    assert down.detail.startswith("is down: all 3 backends are overloaded; set limits.requests_per_backend")
-    assert (overloaded.name, "workers times" in overloaded.text) == ("upstream-overloaded", True)
+    assert down.detail.startswith("is down: all 3 backends are overloaded; unless a dependency")
+    assert (overloaded.name, "add backends" in overloaded.text) == ("upstream-overloaded", True)
+
+
+def test_automatic_limit_raises_the_alarm_with_its_figures() -> None:
+    [finding] = upstream_findings("shop", [USABLE], Symptoms(), is_panic=False, limit="it holds 7")
+
+    assert (finding.name, finding.detail) == ("upstream-overloaded", "it holds 7")
+    assert "requests_per_backend" not in finding.text
 
 
 def test_overload_within_the_limit_is_no_outage_and_ends() -> None:

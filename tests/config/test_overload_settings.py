@@ -56,3 +56,16 @@ def test_the_automatic_limit_is_on_by_default(workdir: ConfigDir) -> None:
         True,
         False,
     ]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "limits = { requests_per_backend = 4, automatic = false }",
+        'route.a = { path = "/a/", respond.status = 404, importance = "high" }',
+    ],
+)
+def test_a_key_that_can_have_no_effect_is_reported(workdir: ConfigDir, line: str) -> None:
+    (problem,) = workdir.errors(SITE + line)
+
+    assert "has no effect" in problem.message

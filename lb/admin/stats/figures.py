@@ -33,6 +33,7 @@ TOTALS: Final = (
     "lb_retries_total",
     "lb_ejections_total",
     "lb_queue_length",
+    "lb_automatic_limit",
     "lb_cache_requests_total",
     "lb_cache_bytes",
     "lb_cache_evicted_total",

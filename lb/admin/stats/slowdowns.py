@@ -1,4 +1,4 @@
-"""Find the causes of slow requests that counters reveal: an instance or a full queue."""
+"""Find the causes of slow requests that counters reveal: an instance, a full queue or an overload."""
 
 from __future__ import annotations
 
@@ -30,19 +30,41 @@ def slow_instances(members: Mapping[str, Figures]) -> Iterator[str]:
         )
 
 
+def automatic_limits(figures: Figures) -> dict[str, str]:
+    """Describe what is held and what is served, for each upstream that has an automatic limit."""
+    limits = figures.totals.sum_by("lb_automatic_limit", "upstream")
+    if not limits:
+        return {}
+    held = figures.totals.sum_by("lb_queue_length", "upstream")
+    requests, failures = (
+        figures.rates(each, "upstream") for each in ("lb_requests_total", "lb_failures_total")
+    )
+    texts = {}
+    for key, limit in sorted(limits.items()):
+        failed = failures.get(key, 0.0)
+        served = max(0.0, requests.get(key, 0.0) - failed)
+        texts[key[0]] = (
+            f"the automatic limit admits {limit:,.0f} requests at a time and holds {held.get(key, 0):,.0f}; "
+            f"per second, {served:,.1f} are served and {failed:,.1f} fail"
+        )
+    return texts
+
+
 def full_queues(figures: Figures) -> dict[str, str]:
     """Describe each upstream whose requests wait in its queue, or were rejected by it."""
     waiting = figures.totals.sum_by("lb_queue_length", "upstream")
     rejected = figures.recent.sum_by("lb_queue_rejections_total", "upstream")
     outcomes = figures.recent.sum_by("lb_failures_total", "upstream", "outcome")
     expired = {key[:1]: count for key, count in outcomes.items() if key[1] == "queue_timeout"}
-    texts = {}
+    texts = {name: f"upstream {name}: {text}" for name, text in automatic_limits(figures).items()}
     for key in sorted({*waiting, *rejected, *expired}):
+        if key[0] in texts:
+            continue
         counts = {"waiting": waiting, "recently rejected": rejected, "recently timed out": expired}
         details = ", ".join(f"{each[key]:.0f} {what}" for what, each in counts.items() if key in each)
         problem = "its queue is full" if key in rejected else "requests wait in its queue"
         texts[key[0]] = (
             f"upstream {key[0]}: {problem} ({details}), because its backends are unavailable or at "
-            "their concurrency limit; restore or add backends, or raise limits.requests_per_backend"
+            "their concurrency limit; restore or add backends, and raise the limit only if they are not busy"
         )
     return texts

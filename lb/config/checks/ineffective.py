@@ -320,7 +320,9 @@ def _check_route(route: Route, config: Config) -> Iterator[ConfigFinding]:
     if not upstreams:
         # With one upstream, `split_by` applies to the splits that `lb split set` creates.
         for key in (
-            non_default_keys(route, "split_by", "body_max", "replace_errors", "response_timeout")
+            non_default_keys(
+                route, "split_by", "body_max", "replace_errors", "response_timeout", "importance"
+            )
             + ["upgrade"] * has_upgrades
         ):
             yield no_effect_finding(key, "on a route without an upstream")
@@ -471,6 +473,11 @@ def _check_retries(upstream: Upstream, defaults: Upstream) -> Iterator[ConfigFin
 
 
 def _check_queue(upstream: Upstream, defaults: Upstream) -> Iterator[ConfigFinding]:
+    if upstream.limits.requests_per_backend and not upstream.limits.automatic:
+        for key in overridden_keys(upstream, defaults, "limits.automatic"):
+            yield no_effect_finding(
+                key, "with limits.requests_per_backend, which replaces the automatic limit"
+            )
     if upstream.limits.wait_for_backend:
         if not upstream.limits.queue:
             yield no_effect_finding("limits.wait_for_backend", "with queue = 0", "remove one of them")
@@ -478,8 +485,8 @@ def _check_queue(upstream: Upstream, defaults: Upstream) -> Iterator[ConfigFindi
         for key in overridden_keys(upstream, defaults, "limits.queue", "limits.queue_timeout"):
             yield no_effect_finding(
                 key,
-                "without limits.requests_per_backend or limits.wait_for_backend, because no request"
-                " is ever queued",
+                "without limits.requests_per_backend or limits.wait_for_backend, because the automatic"
+                " limit has its own bounds",
                 "add requests_per_backend or wait_for_backend = true to limits",
             )
 

@@ -36,6 +36,7 @@ class WorkerConnections:
 
     Attributes:
         on_counts: Receives what a worker's `HintOutbox` sends. Set it before `open`.
+        on_limit_changed: Receives the description of each start and end of an automatic limit.
     """
 
     def __init__(
@@ -46,6 +47,7 @@ class WorkerConnections:
         on_unusable_certificate: Callable[[str], None],
     ) -> None:
         self.on_counts: Callable[[float, bytes, bytes], None] | None = None
+        self.on_limit_changed: Callable[[str], None] = lambda text: None
         self._publisher = publisher
         self._ejections = ejections
         self._replace = replace
@@ -89,15 +91,22 @@ class WorkerConnections:
                 self._ejections.on_outlier(slot, upstream, address, cause)
             case link.EndpointRecovered(upstream, address):
                 self._ejections.on_recovered(upstream, address)
+            case link.QueryResult(number):
+                self._on_response(slot, number, orjson.loads(body))
+            case _:
+                self._on_traffic_report(slot, message, body)
+
+    def _on_traffic_report(self, slot: int, message: link.TrafficReport, body: bytes) -> None:
+        match message:
             case link.UnusableCertificate(name):
                 self._on_unusable_certificate(name)
             case link.HeavyClients(usage):
                 self._heavy_clients[slot] = monotonic() + HEAVY_CLIENTS_TTL_S, usage
+            case link.LimitChanged(text):
+                self.on_limit_changed(text)
             case link.AdmittedCounts(since, count_bytes):
                 assert self.on_counts is not None, "internal error: a worker sent hints that nobody wants"
                 self.on_counts(since, body[:count_bytes], body[count_bytes:])
-            case link.QueryResult(number):
-                self._on_response(slot, number, orjson.loads(body))
 
     def _attach(self, slot: int, stream: FrameStream, snapshot: int, digests: dict[str, str]) -> None:
         self._streams[slot] = stream

@@ -19,8 +19,10 @@ from lb.balance.overload.governor import CALM_S, SLOW_S, Change, Governor
 from lb.balance.overload.kinds import PROMPT_S, RequestKinds
 from lb.balance.record_table import COUNTS, RecordLease
 from lb.http.request_kind import is_auxiliary_path
+from lb.ipc.worker_messages import LimitChanged
 from lb.proxy.backends.dispatcher import Dispatcher
 from lb.proxy.backends.endpoint import LiveEndpoint
+from lb.proxy.worker_state import WorkerState
 
 log = logging.getLogger(__name__)
 
@@ -65,19 +67,20 @@ class AutomaticLimit:
         places: The limit for a backend of average weight, or 0 for none.
     """
 
-    def __init__(self, load: UpstreamLoad, dispatcher: Dispatcher) -> None:
+    def __init__(self, load: UpstreamLoad, dispatcher: Dispatcher, worker: WorkerState) -> None:
         self.is_watching = False
         self.threshold_s = SLOW_S
         self.places = 0.0
         self._load = load
         self._dispatcher = dispatcher
+        self._worker = worker
         self._watch: _Watch | None = None
 
     def configure(self, *, is_enabled: bool) -> None:
         """Switch the limit on or off."""
         if not is_enabled:
             if self.is_governor and self.places:
-                self._log_change(Change.SWITCHED_OFF)
+                self._announce(Change.SWITCHED_OFF)
             self._end_watch()
             self.threshold_s = inf
         elif self.threshold_s == inf:
@@ -87,6 +90,10 @@ class AutomaticLimit:
     def is_governor(self) -> bool:
         """Whether this worker decides for the instance."""
         return self._watch is not None and self._watch.governor is not None
+
+    def gauge(self) -> int:
+        """Return this worker's part of `lb_automatic_limit`, which is all of it for the governor."""
+        return round(self.places * max(1, len(self._load.peers))) if self.is_governor else 0
 
     def needs_tick(self, now: float) -> bool:
         """Whether any worker watches the upstream."""
@@ -167,12 +174,13 @@ class AutomaticLimit:
         words[GOVERNOR], words[GOVERNED_AT] = float(worker), now
         change = watch.governor.step(now, watch.total(0), watch.total(1), max(1, len(self._load.peers)))
         if change is not None:
-            self._log_change(change)
+            self._announce(change)
 
-    def _log_change(self, change: Change) -> None:
+    def _announce(self, change: Change) -> None:
         level = logging.WARNING if change is Change.STARTED else logging.INFO
         name = self._load.name
         log.log(level, "upstream %s: %s", name, change.value, extra={"upstream": name})
+        self._worker.report_limit(LimitChanged(f"{name}: {change.value}"))
 
     def _expire_places(self, watch: _Watch, started_before: float) -> None:
         """Free the places of long polls, and of requests that hang."""

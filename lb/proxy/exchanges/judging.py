@@ -126,7 +126,8 @@ class ClientWait:
     def sample_if_unanswered(self) -> None:
         """Tell the alarms of a complete request whose client leaves before the response."""
         exchange = self._exchange
-        exchange.worker.results.add_abandoned(exchange, exchange.head, self.total_s)
+        is_queued = self._attempts.queued is not None
+        exchange.worker.results.add_abandoned(exchange, exchange.head, self.total_s, is_queued=is_queued)
 
     def report_departure(self, record_outcome: RecordOutcome, *, is_open_stream: bool) -> None:
         """Count the client's departure against the backend if it came after a long wait."""

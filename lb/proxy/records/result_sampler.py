@@ -95,10 +95,12 @@ class ResultSampler:
         elif outcome.startswith("backend_"):  # The response body stalled or broke off.
             self._add_failure(record, head, _FAILURES.get(outcome, "broken"), record.seconds)
 
-    def add_abandoned(self, record: Record, head: RequestHead, waited_s: float) -> None:
+    def add_abandoned(
+        self, record: Record, head: RequestHead, waited_s: float, *, is_queued: bool = False
+    ) -> None:
         """Add a complete request whose client has left before the response."""
         if has_waited_in_vain(head, waited_s):
-            self._add_failure(record, head, "timeout", waited_s)
+            self._add_failure(record, head, "queue" if is_queued else "timeout", waited_s)
 
     def take(self) -> list[UpstreamSamples]:
         """Return the samples, and start a new period."""
