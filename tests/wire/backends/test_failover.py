@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from harness.wire import plugin
+from harness.wire.automatic_limit import await_queue, impose_limit
 from harness.wire.cache import MINUTE, ROUTE, age_cache, ask, await_background, body, install_builtin
 from harness.wire.peers import ProtocolPair, pairs
 from harness.wire.proxy import (
@@ -278,6 +279,23 @@ def test_a_full_tier_queues_until_it_is_unusable(stack: ExitStack) -> None:
 
         assert read_response(second)[1] == b"s"
         held.sendall(response(b"a"))
+        assert read_response(first)[1] == b"a"
+
+
+def test_a_request_that_the_automatic_limit_holds_moves_once_its_tier_is_down(stack: ExitStack) -> None:
+    main, sock = refusing(stack, "a")
+    sock.listen()
+    with chain((MAIN, [main]), (STANDBY, [named(stack, "s")])) as tiers:
+        impose_limit(tiers.proxy, 1)
+        first = tiers.send(stack)
+        running = accept(stack, sock)
+        second = tiers.send(stack)
+        await_queue(tiers.proxy, 1)
+
+        tiers.set_down("a")
+
+        assert read_response(second)[1] == b"s"
+        running.sendall(response(b"a"))
         assert read_response(first)[1] == b"a"
 
 
