@@ -25,7 +25,7 @@ HTTP3_CADDY ?= out/caddy/bin/caddy
 BASE ?=
 BUILDS = --lb $(COMPILED)/venv/bin/lb $(if $(BASE),--also base=$(BASE))
 
-.PHONY: address-lists attacks balancing compare cluster cluster-size failover features figures footprint growth instructions instructions-python large-machines pauses php reloads servers worst-request zones
+.PHONY: address-lists attacks balancing compare cluster cluster-size failover features figures footprint growth instructions instructions-python large-machines overload pauses php reloads servers worst-request zones
 
 compare: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about an hour)
 	@mkdir -p $(dir $(RESULT))
@@ -75,6 +75,9 @@ attacks: compiled test-packages ## Measure a client's latency during slow attack
 
 balancing: compiled balancing-packages ## Compare how well Accord, nginx and HAProxy balance (about 10 minutes)
 	$(BIN)/python bench/balancing/quality.py --lb $(COMPILED)/venv/bin/lb $(OPTIONS)
+
+overload: compiled balancing-packages ## Compare Accord with HAProxy in front of overloaded and healthy backends (about 3 minutes)
+	$(BIN)/python bench/balancing/overload.py $(BUILDS) $(OPTIONS)
 
 zones: compiled instructions-packages ## Measure the requests that cross zones, and the cost of zones (about 6 minutes)
 	$(BIN)/python bench/balancing/zones.py --lb $(COMPILED)/venv/bin/lb $(OPTIONS)

@@ -9,8 +9,6 @@ bench/README.md describes the method. The exit status is 1 if a target is missed
 from __future__ import annotations
 
 import argparse
-import resource
-import signal
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -27,7 +25,7 @@ from balancing.configs import Contender
 from balancing.results import Results, markdown_table
 from balancing.scenarios import ALL_ROWS, CLUSTER_ROWS, HARM_ROWS, ROWS, RULE_ROWS, SERVER_ROWS
 from balancing.targets import targets
-from balancing.testbed import Run, measure
+from balancing.testbed import Run, measure, prepare_process
 
 GROUPS = {
     "basic": ROWS,
@@ -117,9 +115,7 @@ def report_targets(results: Results) -> int:
 def main() -> int:
     """Measure the selected runs, and report everything that the file holds."""
     options = parse_arguments()
-    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))  # This stops the proxies.
+    prepare_process()
     results = Results(options.json)
     runs = [Run(name, seed) for name in options.rows for seed in options.seeds]
     if runs:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import resource
 import shlex
+import signal
 import subprocess
 import sys
 import tempfile
@@ -42,6 +44,13 @@ class Run(NamedTuple):
         return ALL_ROWS[self.name]
 
 
+def prepare_process() -> None:
+    """Allow as many sockets as possible, and make SIGTERM stop the servers too."""
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
+
+
 class Program:
     """A process with a temporary directory. Both end with `stack`."""
 
@@ -72,8 +81,11 @@ class Program:
                     if await _is_serving(port, speaks_http):
                         return
                     await asyncio.sleep(0.2)
-        log = (self.directory / "log").read_text()
-        raise BenchError(f"{self.process.args!r} did not start:\n{log[-2000:]}")
+        raise BenchError(f"{self.process.args!r} did not start:\n{self.log()[-2000:]}")
+
+    def log(self) -> str:
+        """Return what the process has written to its standard error."""
+        return (self.directory / "log").read_text()
 
 
 async def _is_serving(port: int, speaks_http: bool) -> bool:
@@ -88,15 +100,15 @@ async def _is_serving(port: int, speaks_http: bool) -> bool:
         return False
 
 
-async def start_server(stack: ExitStack, site: Site, index: int) -> None:
-    """Start gunicorn or PHP-FPM as one of a site's backends, with a process for each slot."""
-    server, port, slots = Program(stack), site.backends[index].port, site.row.slots[index]
-    if site.row.server == "gunicorn":
+async def start_server(stack: ExitStack, kind: str, port: int, slots: int, index: int = 0) -> None:
+    """Start gunicorn or PHP-FPM with a process for each slot. It sleeps for entry `index` of `Demands`."""
+    server = Program(stack)
+    if kind == "gunicorn":
         options = (f"--workers={slots}", f"--bind={HOST}:{port}", f"--env=BACKEND={index}", f"--chdir={APPS}")
         server.start(sys.executable, "-m", "gunicorn", *options, "sleeper:application")
     else:
         server.start(*php_fpm_command(server.directory, f"{HOST}:{port}", slots), "-d", f"backend={index}")
-    await server.wait_until_serving(port, speaks_http=site.row.server == "gunicorn")
+    await server.wait_until_serving(port, speaks_http=kind == "gunicorn")
 
 
 async def delayed_port(stack: ExitStack, target: int, delay_s: float) -> int:
@@ -149,11 +161,15 @@ async def start_contender(
     """Start a contender's backends and instances, and return the PIDs of the instances."""
     sites = [cell.site for cell in cells]
     for cell in cells:
-        if cell.site.row.server == "model":
+        row = cell.site.row
+        if row.server == "model":
             await cell.open_backends()
         else:
-            indexes = range(len(cell.site.backends))
-            await asyncio.gather(*(start_server(stack, cell.site, index) for index in indexes))
+            starts = (
+                start_server(stack, row.server, backend.port, row.slots[index], index)
+                for index, backend in enumerate(cell.site.backends)
+            )
+            await asyncio.gather(*starts)
     ports = member_ports = free_ports(contender.instances)
     if delay_s := sites[0].row.link_delay:
         member_ports = [await delayed_port(stack, port, delay_s) for port in ports]

@@ -155,6 +155,7 @@ def test_documented_commands_exist(page: Path) -> None:
 @pytest.mark.parametrize(
     "script",
     [
+        "balancing/overload",
         "proxying/compare",
         "proxying/files",
         "proxying/php",
