@@ -16,6 +16,7 @@ from config.test_incomplete_protection import (
     PHP,
     site,
 )
+from config.test_parse import write_plugin
 from harness.worker_config import build_worker_config
 from lb.http.access.file_guards import FileGuardFactory, RoutingInputs
 
@@ -23,6 +24,7 @@ OUTER = 'files = "www"'
 TEAM = 'files = "www/team"'
 ALLOW_FILE = 'plugins = { use = "ip_filter", allow_file = "office.txt" }'
 FILE = "/team/next/a.pdf"
+OWN_PLUGIN = 'plugins = "greeter"'
 
 
 def route(path: str, *keys: str) -> str:
@@ -131,6 +133,19 @@ def test_an_allow_file_excuses_a_route_only_from_the_same_list(
     workdir: ConfigDir, inner: str, expected: bool
 ) -> None:
     assert is_withheld(workdir, site("shop", OUTER, ALLOW_FILE) + site("team", TEAM, inner)) is expected
+
+
+@pytest.mark.parametrize(
+    ("outer", "inner", "expected"),
+    [(OWN_PLUGIN, LOGIN, True), ("", OWN_PLUGIN, True), (OWN_PLUGIN, OWN_PLUGIN, False)],
+)
+def test_an_unknown_plugin_may_protect_a_site_but_excuses_none(
+    workdir: ConfigDir, outer: str, inner: str, expected: bool
+) -> None:
+    write_plugin(workdir, "")
+    config = '[plugins]\ndirs = "plugins"\n' + site("shop", OUTER, outer) + site("team", TEAM, inner)
+
+    assert is_withheld(workdir, config) is expected
 
 
 def test_an_allow_file_of_the_listener_closes_no_site(workdir: ConfigDir) -> None:

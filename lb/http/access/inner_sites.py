@@ -25,8 +25,6 @@ from lb.model import MAINTENANCE, PHP_INDEX, TCP, Listener, PluginUse, Route
 from lb.traits.restriction import Restriction, restriction_of
 
 CHECKS_CACHED_MAX: Final = 256
-# An unknown plugin is no reason to close another site's directory, because most of them keep nobody out.
-_EXCLUDING: Final = (Restriction.ALLOW_FILE, Restriction.CERTAIN)
 
 _Mounts = dict[str, list[tuple[Route, str]]]
 
@@ -74,11 +72,13 @@ class InnerSites:
             around = ANY_NAME if mount.site else prefix.rpartition("/")[0] + ANY_NAME
             lender = self._router.find(listener, _host_of(mount), around, "GET", _no_values).route
             lender = None if lender is None or lender.name == mount.name else lender
-        elif _excludes_strangers(self._listeners[listener], self._passed):
+        elif _may_exclude_strangers(self._listeners[listener], self._passed):
             return mount
         for path in dict.fromkeys([*paths, *[percent_encode(each, "/%") for each in paths]]):
             for rule in self._routes_for(listener, mount, path):
-                is_closing = _refuses(rule) or _excludes_strangers(missing_checks(rule, lender), self._passed)
+                is_closing = _refuses(rule) or _may_exclude_strangers(
+                    missing_checks(rule, lender), self._passed
+                )
                 if is_closing and not _only_stops_scripts(rule, mount, path):
                     return rule
         return None
@@ -112,7 +112,7 @@ class SiteDirectories:
 
     def add(self, route: Route) -> None:
         """Add a route. All routes must be added before `inner_sites` is called."""
-        if _refuses(route) or _excludes_strangers(missing_checks(route, None)):
+        if _refuses(route) or _may_exclude_strangers(missing_checks(route, None)):
             self._protected_sites.add(route.site)
         if route.files is not None and not route.inherits_destination:
             parents = [each for root in root_paths(route.files) for each in _directories_above(root[:-1])]
@@ -124,7 +124,7 @@ class SiteDirectories:
         if route.files is None or not any(each in self._below for each in root_paths(route.files)):
             return None
         checks = self._listeners.get(listener, []) + missing_checks(route, None)
-        if route.clients or any(_restriction(*each) >= Restriction.UNKNOWN for each in checks):
+        if route.clients or any(_restriction(*each) is Restriction.CERTAIN for each in checks):
             return None
         roots = [root for _, _, root in reachable_mounts(directory_urls(route, route.plugins))]
         key = (route.site, route.hosts, route.listeners, *roots, *checks)
@@ -145,7 +145,7 @@ class SiteDirectories:
 
     def _may_protect(self, mount: Route) -> bool:
         listeners = [self._listeners.get(each, []) for each in mount.listeners]
-        return mount.site in self._protected_sites or any(_excludes_strangers(each) for each in listeners)
+        return mount.site in self._protected_sites or any(_may_exclude_strangers(each) for each in listeners)
 
 
 def _directories_above(path: str) -> list[str]:
@@ -186,8 +186,8 @@ def _checks_of_listener(listener: Listener, plugins: Sequence[PluginUse]) -> lis
     return missing_checks(everything, None)
 
 
-def _excludes_strangers(checks: list[Check], passed: Sequence[Check] = ()) -> bool:
-    return any(_restriction(*each) in _EXCLUDING for each in checks if each not in passed)
+def _may_exclude_strangers(checks: list[Check], passed: Sequence[Check] = ()) -> bool:
+    return any(_restriction(*each) > Restriction.BLOCK_LIST for each in checks if each not in passed)
 
 
 @lru_cache(maxsize=CHECKS_CACHED_MAX)
