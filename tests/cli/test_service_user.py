@@ -155,6 +155,11 @@ def test_credential_helps_only_if_the_config_names_it(workdir: Path) -> None:
     assert f'write "${{CREDENTIALS_DIRECTORY:-{workdir}/keys}}/a.key"' in check(workdir)
     (workdir / "lb.toml").write_text(CONFIG.replace("/a.key", "/b.key"))
     assert "/run/credentials/lb.service/b.key: no such file" in check(workdir)
+    assert "add a LoadCredential line" in check(workdir)
+    (workdir / "lb.toml").write_text(
+        CONFIG.replace("${CREDENTIALS_DIRECTORY:-keys}", "/run/credentials/lb.service")
+    )
+    assert "write the directory as ${CREDENTIALS_DIRECTORY}" in check(workdir)
 
 
 def test_copy_of_a_credential_is_closed_to_the_group(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,7 +23,8 @@ from lb.cli.instance.service_unit import ServiceUnit, credentials_path
 from lb.cli.instance.service_user import ServiceUser, UnknownAccountError, user_of_unit
 from lb.config.files.log_files import log_file_warnings
 from lb.config.load import ConfigErrors, Problem, complete_config, load, read_and_validate
-from lb.config.source.environment import UNSET_HINT
+from lb.config.source.environment import unset_hint
+from lb.config.source.findings import Cause
 from lb.config.source.rollout import RolloutSource
 from lb.config.source.sources import CandidateFile
 from lb.config.validation.validate import build_config_errors
@@ -116,7 +117,7 @@ def _report_errors_without_privileges(unit: ServiceUnit, draft: CandidateFile | 
     try:
         read_and_validate(unit.config_path(), environ, draft=draft, run_plugins=False)
     except ConfigErrors as error:
-        if not any(each.cause == "permission-denied" for each in error.problems):
+        if not any(each.cause and each.cause.kind == "permission-denied" for each in error.problems):
             raise
 
 
@@ -199,16 +200,18 @@ def _environment(environ: Mapping[str, str]) -> Iterator[None]:
 
 def _for_service(problem: Problem, unit: ServiceUnit, credentials: Path) -> Problem:
     """Rewrite an error so that it names the service's own files."""
-    message, hint = problem.message.replace(str(credentials), credentials_path(unit.name)), problem.hint
-    if problem.cause == "unset-variable":
-        place = next(iter(unit.environment_files()), f"Environment= in {unit.name}")
-        message += f" for {unit.name}"
-        hint = hint.replace(UNSET_HINT, f"set it in {place} and restart the service")
-        if _has_export_line(place):
-            hint = f"remove the word `export` in {place}, because systemd ignores such lines, or {hint}"
-    elif problem.cause == "missing-file" and credentials_path(unit.name) in message:
-        hint = f"add a LoadCredential line for it to {unit.name}, or write the original file's path"
-        if str(credentials) not in problem.message:
+    real = credentials_path(unit.name)
+    message, hint = problem.message.replace(str(credentials), real), problem.hint
+    match problem.cause:
+        case Cause(kind="unset-variable", subject=name):
+            place = next(iter(unit.environment_files()), f"Environment= in {unit.name}")
+            message += f" for {unit.name}"
+            hint = unset_hint(name, f"set it in {place} and restart the service")
+            if _has_export_line(place):
+                hint = f"remove the word `export` in {place}, because systemd ignores such lines, or {hint}"
+        case Cause(kind="missing-file", subject=file) if Path(file).is_relative_to(credentials):
+            hint = f"add a LoadCredential line for it to {unit.name}, or write the original file's path"
+        case Cause(kind="missing-file", subject=file) if Path(file).is_relative_to(real):
             hint = "write the directory as ${CREDENTIALS_DIRECTORY}, because it exists only in the service"
     return replace(problem, message=message, hint=hint)
 

@@ -34,7 +34,7 @@ class Problem:
     width: int = 1
     hint: str = ""
     at: int = 0
-    cause: Cause = ""
+    cause: Cause | None = None
 
     def __post_init__(self) -> None:
         for name in ("file", "message", "hint"):  # These may quote untrusted input.

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping
 from lb.config.source.findings import Cause
 from lb.support.fast_dataclass import dataclass
 
-UNSET_HINT = "set it (a running instance sees a new variable only after a restart)"
 # `$${` is a literal `${`. Any other `$`, as in `~^/x$`, is literal too.
 _VARIABLE = re.compile(
     r"\$\$(?=\{)|\$\{(?P<name>[A-Za-z_][A-Za-z0-9_]*)(?::-(?P<default>[^}]*))?\}|\$\{[^}]*\}?"
@@ -23,7 +22,7 @@ class UnresolvedVariable:
     reference: str
     message: str
     hint: str
-    cause: Cause = ""
+    cause: Cause | None = None
 
 
 def expand_variables(text: str, environ: Mapping[str, str]) -> tuple[str, list[UnresolvedVariable]]:
@@ -34,7 +33,7 @@ def expand_variables(text: str, environ: Mapping[str, str]) -> tuple[str, list[U
     """
     unset: list[UnresolvedVariable] = []
 
-    def keep_unresolved(reference: str, message: str, hint: str, cause: Cause = "") -> str:
+    def keep_unresolved(reference: str, message: str, hint: str, cause: Cause | None = None) -> str:
         unset.append(UnresolvedVariable(reference, message, hint, cause))
         return reference
 
@@ -48,16 +47,20 @@ def expand_variables(text: str, environ: Mapping[str, str]) -> tuple[str, list[U
             return keep_unresolved(reference, '"${" is not followed by a valid variable name and "}"', hint)
         current = environ.get(name)
         if current is None and default is None:
-            hint = f'{UNSET_HINT}, or give a default: "${{{name}:-...}}"'
-            return keep_unresolved(
-                reference, f"environment variable {name} is not set", hint, "unset-variable"
-            )
+            hint = unset_hint(name, "set it (a running instance sees a new variable only after a restart)")
+            cause = Cause("unset-variable", name)
+            return keep_unresolved(reference, f"environment variable {name} is not set", hint, cause)
         if current is not None and not _is_valid_utf8(current):
             hint = "set it to a UTF-8 value"
             return keep_unresolved(reference, f"environment variable {name} is not valid UTF-8", hint)
         return current or default or ""
 
     return (_VARIABLE.sub(substitute, text), unset) if "${" in text else (text, unset)
+
+
+def unset_hint(name: str, how_to_set: str) -> str:
+    """Return the remedies for a variable that is not set."""
+    return f'{how_to_set}, or give a default: "${{{name}:-...}}"'
 
 
 def has_variables(text: str) -> bool:

@@ -11,8 +11,13 @@ from lb.support.fast_dataclass import dataclass
 
 LISTED_MAX: Final = 10  # Warnings of one kind that are listed.
 
-# The causes of errors for which a command may know a better remedy than the loader.
-Cause = Literal["", "unset-variable", "missing-file", "permission-denied"]
+
+@dataclass(frozen=True, slots=True)
+class Cause:
+    """A cause for which a command may know a better remedy. `subject` names the variable or the file."""
+
+    kind: Literal["unset-variable", "missing-file", "permission-denied"]
+    subject: str
 
 
 class Severity(Enum):
@@ -48,7 +53,7 @@ class ConfigFinding:
     secret: bool = False
     severity: Severity = Severity.ERROR
     fix: Fix | None = None
-    cause: Cause = ""
+    cause: Cause | None = None
     check: str = ""
 
 
@@ -67,8 +72,8 @@ def errors_in(findings: Iterable[ConfigFinding]) -> list[ConfigFinding]:
     return [each for each in findings if each.severity is Severity.ERROR]
 
 
-def cause_of(error: OSError) -> Cause:
+def cause_of(error: OSError, file: str) -> Cause | None:
     """Return why a file could not be read."""
     if isinstance(error, FileNotFoundError):
-        return "missing-file"
-    return "permission-denied" if isinstance(error, PermissionError) else ""
+        return Cause("missing-file", file)
+    return Cause("permission-denied", file) if isinstance(error, PermissionError) else None
