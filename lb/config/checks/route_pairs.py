@@ -53,6 +53,8 @@ def overriding_pairs(
         destinations = _destinations(config, guard.route) if has_many_hosts else []
         required = own_checks(guard.route) if guard.route.respond is None else frozenset()
         for other in index.near(guard, destinations, lacking=required):
+            if other.rank >= guard.rank and not destinations:
+                break  # The remaining routes rank lower still, and have no more specific host.
             if is_limited:
                 compared.add((guard.name, other.name))
             if len(compared) > COMPARISONS_MAX:
