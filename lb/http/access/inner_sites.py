@@ -22,7 +22,7 @@ from lb.http.routes.match import CLIENT_AUTH, Check, missing_checks
 from lb.http.routes.route_patterns import applies_to_listener, path_matches
 from lb.http.routes.routing import Router
 from lb.model import MAINTENANCE, PHP_INDEX, TCP, Listener, PluginUse, Route
-from lb.traits.restriction import Restriction, restriction_of
+from lb.traits.restriction import Restriction, lists_everyone, restriction_of
 
 CHECKS_CACHED_MAX: Final = 256
 
@@ -124,7 +124,8 @@ class SiteDirectories:
         if route.files is None or not any(each in self._below for each in root_paths(route.files)):
             return None
         checks = self._listeners.get(listener, []) + missing_checks(route, None)
-        if route.clients or any(_restriction(*each) is Restriction.CERTAIN for each in checks):
+        is_for_some = bool(route.clients) and not lists_everyone(list(route.clients))
+        if is_for_some or any(_restriction(*each) is Restriction.CERTAIN for each in checks):
             return None
         roots = [root for _, _, root in reachable_mounts(directory_urls(route, route.plugins))]
         key = (route.site, route.hosts, route.listeners, *roots, *checks)
