@@ -38,6 +38,7 @@ def backend_findings(
     problems = stats.problem_backends()
     panics = stats.figures.totals.sum_by("lb_upstream_panic", "upstream")
     limits = automatic_limits(stats.figures)
+    served_by = _serving_tiers(stats)
     wall_offset = wall_time() - monotonic()
     for name, upstream in instance.config.upstream.items():
         reader = StatusReader(instance, name)
@@ -70,11 +71,20 @@ def backend_findings(
                 symptoms.get(name, Symptoms()),
                 is_panic=(name,) in panics,
                 limit=limits.get(name, ""),
+                served_by=served_by.get(name, ()),
                 wall_offset=wall_offset,
             )
         if expired := sum(each.suspect for each in backends.values()):
             text = f"upstream {name} still uses backends whose lease has expired: {expired}"
             yield Finding("leases-expired", name, text)
+
+
+def _serving_tiers(stats: TrafficStats) -> dict[str, list[str]]:
+    """Return the later tiers that have taken an upstream's recent requests, by upstream."""
+    tiers: dict[str, list[str]] = {}
+    for name, tier in sorted(stats.figures.rates("lb_failovers_total", "upstream", "failover")):
+        tiers.setdefault(name, []).append(tier)
+    return tiers
 
 
 def watched_upstreams(instance: ControllerApi) -> set[str]:

@@ -234,6 +234,7 @@ def upstream_findings(
     *,
     is_panic: bool,
     limit: str = "",
+    served_by: Sequence[str] = (),
     wall_offset: float = 0.0,
 ) -> Iterator[Finding]:
     """
@@ -241,12 +242,15 @@ def upstream_findings(
 
     Args:
         limit: The description of the upstream's automatic limit, while it has one.
+        served_by: The later tiers that have taken its recent requests.
         wall_offset: Turns the monotonic times of `symptoms` into the Unix times of `backends`.
     """
     if detail := _describe_outage(backends, symptoms, wall_offset, is_panic=is_panic):
         delay_s = 0.0 if symptoms.is_down else delay_for_pending_checks(backends)
         if symptoms.is_down and not symptoms.cause and any(each.usable for each in backends):
             delay_s = inf  # This member has only resumed an outage, which may have ended.
+        if served_by:
+            detail += f"; its requests have failed over to {', '.join(served_by)}"
         yield Finding(DOWN, name, f"{name} {detail}", detail, delay_s)
     if effect := limit or _describe_overload(symptoms):
         text = f"the backends of {name} are overloaded: {effect}; {OVERLOAD_ADVICE}"

@@ -52,6 +52,7 @@ COUNTERS: Final = (
     "lb_ejections_total",
     "lb_zone_requests_total",
     "lb_failures_total",
+    "lb_failovers_total",
     "lb_cache_requests_total",
     "lb_limit_rejections_total",
     "lb_queue_rejections_total",

@@ -103,6 +103,8 @@ def test_an_operator_sees_which_tier_serves_and_why(
         assert all(each.address in text for each in standby)
         assert not any(each.address in text for each in main)
     until(lambda: ("upstream-down", "shop") in alarms(one), "the alarm of the first tier")
+    assert one.ask().text == "standby"
+    until(lambda: "its requests have failed over to standby" in lb(one, "status").out, "the serving tier")
 
 
 def test_a_rollout_adds_the_standby_and_emptying_the_first_tier_needs_force(
