@@ -338,6 +338,19 @@ def test_login_challenges_are_not_failures_on_the_overview(view: View, fake: Sam
     expect(view.tab.locator("#failed-brief")).not_to_contain_text("/login")
 
 
+def test_requests_whose_clients_gave_up_are_failures_on_the_overview(view: View, fake: SampleAdmin) -> None:
+    requests = [
+        dashboard_fixture.exchange(age, path, 499, "client_closed") | {"duration_ms": waited_ms}
+        for age, (path, waited_ms) in enumerate([("/cancelled", 40), ("/abandoned", 8000)])
+    ]
+    fake.respond("GET /v1/requests", dashboard_fixture.exchanges() | {"requests": requests})
+
+    view.open()
+
+    view.expect_text("#failed-brief", "/abandoned")
+    expect(view.tab.locator("#failed-brief")).not_to_contain_text("/cancelled")
+
+
 def test_workers_show_their_cpu_and_memory(view: View, fake: SampleAdmin) -> None:
     now = dashboard_fixture.overview()
     usage = {"pid": now["workers"][0]["pid"], "cpu_s": 7.0, "memory_bytes": 48 << 20}

@@ -7,6 +7,7 @@ import { ask } from "./session.js";
 
 const EVERY_MS = 3000;
 const BRIEF = 5;
+const ABANDONED_MS = 3000; // A client that leaves sooner has not given up on the backend.
 const ALL_INSTANCES = "instance=*";
 const PHASES = {
   client_ms: "client", plugins_ms: "plugins", queue_ms: "queue", connect_ms: "connecting", backend_ms: "backend", sending_ms: "sending",
@@ -105,7 +106,8 @@ function isDue(table) {
 }
 
 // These count in the "Errors" tile. The Requests view also lists refusals, such as login challenges.
-const isError = ({ status, outcome }) => status >= 500 || outcome.startsWith("backend_");
+const isError = ({ status, outcome, duration_ms: waited }) =>
+  status >= 500 || outcome.startsWith("backend_") || (status === 499 && waited >= ABANDONED_MS);
 
 export async function followFailures() {
   if (!isDue(brief)) return;
