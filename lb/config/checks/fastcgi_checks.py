@@ -68,7 +68,7 @@ def _check_other_route(route: Route) -> Iterator[ConfigFinding]:
     if route.fastcgi is not None:
         yield no_effect_finding("fastcgi", "without backends that use FastCGI", _ADD_PROTOCOL)
     elif route.files is None:
-        yield no_effect_finding("fallback", "without files", "add files")
+        yield no_effect_finding("fallback", "without files", "add files; for a standby pool, use failover")
     else:
         yield error_at_key(
             ("fallback",),

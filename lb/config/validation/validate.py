@@ -325,6 +325,8 @@ def _unknown_key_finding(path: Path, section: type[Section], value: object) -> C
             inner = find_section_type(field.annotation)
             if inner and key in inner.model_fields and get_origin(field.annotation) is not dict:
                 hint = f'did you mean "{name}.{key}"?'
+    if not hint and len(path) > 3 and key in config_keys(section_class_at_path(path[:-2])):
+        hint = f"move it out of {path[-2]}" if isinstance(path[-2], str) else ""
     if not hint and len(path) == 3 and _looks_like_dotted_name(value, section):
         hint = f'put a name that contains a dot in quotes: [{path[0]}."{path[1]}.{key}"]'
     return ConfigFinding(path, f'unknown key "{key}" in {section.noun}', hint, at_key=True)
