@@ -93,7 +93,10 @@ class SetPlace(TableCommand):
         until = None if self.duration_s is None else self.at + self.duration_s
         is_lasting = row is not None and row.is_lasting
         if self.is_out:
-            return {self.key: Place(self.networks, self.names, None if is_lasting else until, changed=stamp)}
+            changed = stamp if row is None else _noted(stamp, row)
+            return {
+                self.key: Place(self.networks, self.names, None if is_lasting else until, changed=changed)
+            }
         if row is not None and is_lasting and until is not None:
             return {self.key: replace(row, until=until, is_paused=True, changed=_noted(stamp, row))}
         return {self.key: None}
@@ -129,7 +132,7 @@ class ExpirePlace(TableCommand):
             return {}
         if not row.is_paused:
             return {self.key: None}
-        resumed = Place(row.networks, row.names, changed=_noted(stamp, row))
+        resumed = Place(row.networks, row.names, changed=replace(stamp, by=row.changed.by))
         is_needed = _count_served(registry, {**rows, self.key: resumed}) < _count_served(registry, rows)
         return {self.key: None if is_needed else resumed}
 

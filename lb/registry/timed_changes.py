@@ -20,10 +20,11 @@ from lb.model import State
 from lb.registry.commands import BackendFields, Command, PatchBackend, Reply
 from lb.registry.places import SetPlace
 from lb.registry.state import Registry
-from lb.registry.values import OVERRIDE_FIELDS, BackendEntry
+from lb.registry.values import OVERRIDE_FIELDS, BackendEntry, ChangeStamp
 from lb.support.fast_dataclass import replace
 
 SEPARATE_FIELDS_LEVEL: Final = 3  # The feature level of `BackendEntry.other_ends` and `set_by`.
+_WAITING_DRAIN: Final = "revert_to.state"  # The key in `set_by` of the drain that an override reverts to.
 DUE_MAX = 1_000  # Overrides ended per command; the rest follow in the next one.
 # Backends timed by the monotonic clock. Beyond this limit, the oldest overrides use the wall clock.
 MONOTONIC_TIMERS_MAX = 10_000
@@ -67,7 +68,15 @@ def revert_override(entry: BackendEntry, names: Collection[str]) -> BackendEntry
     previous = {name: entry.revert_to[name] for name in names}
     if "state" in previous:
         previous["state"] = State(previous["state"])
+        if resumed := _resumed_drain(entry):
+            previous["set_by"] = {**entry.set_by, "state": resumed}
     return replace(make_permanent(entry, names), **previous)
+
+
+def _resumed_drain(entry: BackendEntry) -> ChangeStamp | None:
+    """Return the author and the note of the drain that continues when the override of the state ends."""
+    drain, end = entry.set_by.get(_WAITING_DRAIN), entry.ends.get("state")
+    return replace(drain, at=end) if drain and end else None
 
 
 def keep_authors(before: BackendEntry, after: BackendEntry) -> BackendEntry:
@@ -77,6 +86,11 @@ def keep_authors(before: BackendEntry, after: BackendEntry) -> BackendEntry:
         for name in after.exceptional_fields
         if (getattr(before, name), before.ends.get(name)) == (getattr(after, name), after.ends.get(name))
     }
+    drain = before.set_by.get(_WAITING_DRAIN) if "state" in before.revert_to else before.change_of("state")
+    if drain and after.revert_to.get("state", State.ACTIVE) != State.ACTIVE:
+        set_by[_WAITING_DRAIN] = drain
+    elif (resumed := _resumed_drain(before)) and resumed == after.set_by.get("state"):
+        set_by["state"] = resumed
     return after if set_by == after.set_by else replace(after, set_by=set_by)
 
 

@@ -126,6 +126,18 @@ def test_temporary_changes(commands: list[Command], now: list[str], later: list[
     assert (in_service(registry), in_service(expire(registry))) == (now, later)
 
 
+def test_a_place_keeps_its_reason_through_a_repetition_and_a_pause() -> None:
+    silent = replace(BY, note="")
+    commands = drain(), replace(drain(), by=silent), replace(enable(duration_s=60.0), by=silent)
+    registry = apply_accepted(with_backends(ONE, TWO), *commands)
+    timer = replace(silent, token="", source="override")
+
+    resumed = apply_accepted(registry, ExpirePlace(key=KEY, until=AT + 60, by=timer, at=AT + 60))
+
+    assert BY.note
+    assert resumed.places[KEY].changed.by == BY
+
+
 def test_the_duration_is_independent_of_the_proposers_clock() -> None:
     command, timers = drain(duration_s=10.0), OverrideTimers()
     registry, reply = run(with_backends(ONE, TWO), command)

@@ -156,6 +156,25 @@ def test_each_field_keeps_its_own_note(drain_s: float | None) -> None:
     assert notes(apply_accepted(registry, patch(A, DISABLED, by=Actor(note="gone"))))["state"] == "gone"
 
 
+@pytest.mark.parametrize("state", list(State))
+def test_a_drain_has_its_note_again_after_temporary_states(state: State) -> None:
+    registry = apply_accepted(
+        with_backends(A, B),
+        patch(A, DRAINING, by=Actor(note="disk")),
+        patch(A, BackendFields(state=state), duration_s=30.0, by=Actor(note="trial")),
+        patch(A, BackendFields(state=state), duration_s=60.0, by=Actor(note="longer trial")),
+        patch(A, BackendFields(weight=5), by=Actor(note="load")),
+    )
+
+    resumed = of(over(registry, AT + 60))
+    replaced = of(apply_accepted(registry, patch(A, DRAINING, by=Actor(note="fan"))))
+
+    assert of(registry).change_of("state").by.note == "longer trial"
+    assert (resumed.change_of("state").by.note, resumed.change_of("state").at) == ("disk", AT + 60)
+    assert list(resumed.set_by) == ["state"]
+    assert (replaced.change_of("state").by.note, replaced.set_by) == ("fan", {})
+
+
 def test_overrides_share_their_end_while_a_member_is_older() -> None:
     registry = apply_accepted(
         replace(with_backends(A, B), feature_level=2),
