@@ -130,6 +130,7 @@ class BackendGroupHandlers(WriteHandlers):
             if each.state is not State.ACTIVE
         ]
         if not drained:
+            selection.warnings.append(f"nothing was changed, because {command.key} has no drain of its own")
             return registry
         # An older version drained each backend by itself, and left no record of the machine.
         if registry.feature_level >= PLACES_LEVEL and not command.force:
@@ -181,30 +182,30 @@ def _try_all(registry: Registry, commands: Sequence[Command]) -> Registry:
     return registry
 
 
-def _served_backends(registry: Registry, selection: Selection) -> Iterator[tuple[str, BackendEntry, bool]]:
-    """Yield each selected backend's upstream, its state in the place, and whether a deploy has retired it."""
+def _selected_backends(
+    registry: Registry, selection: Selection
+) -> Iterator[tuple[str, BackendEntry, list[str]]]:
+    """Yield each selected backend with its upstream and its endpoints in the place."""
     for name, keys in selection.backends.items():
         stored = registry.upstreams[name].backends if name in registry.upstreams else {}
         for backend in filter(None, map(stored.get, keys)):
             endpoints = endpoints_of(backend.address, selection.resolved)
-            inside = list(selection.index.of_endpoints(backend.address, endpoints))
-            yield (
-                name,
-                registry.out_of_service.as_served(backend, inside),
-                stays_retired(registry, name, backend),
-            )
+            yield name, backend, list(selection.index.of_endpoints(backend.address, endpoints))
 
 
 def _describe(registry: Registry, selection: Selection) -> tuple[list[api.GroupBackend], list[str]]:
     """Return the selected backends, and a description of those that are drained, but not by a deploy."""
     rows: list[api.GroupBackend] = []
     drained = []
-    for name, backend, is_retired in _served_backends(registry, selection):
+    for name, stored, endpoints in _selected_backends(registry, selection):
+        backend = registry.out_of_service.as_served(stored, endpoints)
+        is_retired = stays_retired(registry, name, stored)
         rows.append(
             {
                 "upstream": name,
                 "backend": backend.key,
                 "address": backend.address,
+                "endpoints": endpoints,
                 "state": backend.state.value,
                 "until": backend.ends.get("state"),
                 "retired": is_retired,

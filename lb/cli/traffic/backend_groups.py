@@ -119,7 +119,11 @@ def _set_state(group: Group, state: str) -> api.GroupResult:
 
 def _print_backends(data: api.GroupResult) -> None:
     backends = data["backends"]
-    rows = [(each["upstream"], each["backend"], each["address"], each["state"]) for each in backends]
+    rows = [
+        (each["upstream"], each["backend"], address, each["state"])
+        for each in backends
+        for address in each.get("endpoints") or [each["address"]]
+    ]
     print_table(("UPSTREAM", "BACKEND", "ADDRESS", "STATE"), rows)
     for each in backends:
         if each["retired"]:

@@ -81,6 +81,9 @@ def test_only_the_pods_of_a_zone_drain(machines: list[Backend], serve: Serve, da
     service = one.admin("/v1/upstreams/app").json()["backends"][0]
     assert (service["state"], service["usable"]) == ("active", True)
     assert [each["out_of_service"] for each in service["endpoints"]] == ["zone a", None, None]
+    assert re.search(rf"kubernetes://shop/web +{machines[0].address} +draining", early.out)
+    assert f"{machines[0].address} gets no requests, because zone a is" in lb(one, "backend", "list").err
+    assert "nothing was changed" in lb(one, "backend", "enable", "--zone", "b").err
     assert lb(one, "backend", "drain", "--zone", "b").status == ExitCode.REFUSED
     succeed(one, "backend", "enable", "--zone", "a")
     assert serving(one) == "123"
