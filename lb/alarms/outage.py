@@ -230,6 +230,8 @@ class OutageDetector:
         for key, each in self._evidence.items():
             awaits_page = self.needs_page and each.page_at > -inf
             succeeded_at = each.successes.last_at if each.successes else self.responded_at
+            if each.sample["result"] == "queue":  # Any page could have been the one that had to wait.
+                succeeded_at = max(succeeded_at, self.worked_at)
             if each.first_at > (each.page_at if awaits_page else succeeded_at):
                 standing[key] = each
             elif awaits_page or not self.needs_page:

@@ -279,6 +279,14 @@ def test_overload_within_the_limit_is_no_outage_and_ends() -> None:
     assert (changes(timeline), timeline[60].is_rejecting, timeline[120].is_rejecting) == ([], True, False)
 
 
+def test_overload_within_the_limit_is_no_outage_if_one_page_has_many_urls() -> None:
+    rejected = Result(503, "queue_timeout", 1)
+    served = steady(0, 120, 10, lambda n: (f"visitor {n}", f"/item?id={n}", OK))
+    waiting = steady(10, 120, 10, lambda n: (f"latecomer {n}", f"/item?id={n}", rejected))
+
+    assert changes(simulate(served + waiting)) == []
+
+
 def unhealthy(reason: str) -> BackendStatus:
     check = {"ok": False, "reason": reason}
     return USABLE._replace(usable=False, health="unhealthy", last_check=check)  # type: ignore[arg-type]
