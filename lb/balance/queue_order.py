@@ -43,14 +43,15 @@ def record_give_up(upstream: Words, now: float) -> None:
         upstream[NEWEST_FIRST_UNTIL] = now + MEMORY_S
 
 
-def newness(arrived_at: float, last_turn_at: float) -> float:
+def newness(arrived_at: float, last_turn_at: float, workers: int) -> float:
     """
     Return the time by which a client's newest request is ranked while the latest goes first.
 
     A client that floods always has the newest request. A request therefore counts as older by the time
-    that was left of its client's last turn when it arrived.
+    that was left of its client's last turn when it arrived. The client has its own turns in each of the
+    `workers`, so each must last that many times as long.
     """
-    return arrived_at - max(0.0, last_turn_at + TURN_S - arrived_at)
+    return arrived_at - max(0.0, last_turn_at + TURN_S * workers - arrived_at)
 
 
 def _fade(upstream: Words, now: float) -> None:

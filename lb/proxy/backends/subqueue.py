@@ -28,14 +28,15 @@ class _WaitingClient:
     def newest(self) -> QueuedRequest:
         return next(reversed(self.entries))
 
-    def newness(self) -> float:
-        return newness(self.newest().queued_at, self.last_turn_at)
+    def newness(self, workers: int) -> float:
+        return newness(self.newest().queued_at, self.last_turn_at, workers)
 
 
 class Subqueue:
     """Requests of one importance that wait for the same endpoints. Their clients take turns."""
 
-    def __init__(self) -> None:
+    def __init__(self, workers: int) -> None:
+        self._workers = workers
         self._clients: dict[str, _WaitingClient] = {}  # In the order of their next turns.
         # A heap of the clients by their newness, which also has outdated items. It is built on demand.
         self._by_newness: list[tuple[float, str]] = []
@@ -81,16 +82,16 @@ class Subqueue:
 
     def newness_of(self, name: str) -> float:
         """Return the `queue_order.newness` of a waiting client."""
-        return self._clients[name].newness()
+        return self._clients[name].newness(self._workers)
 
     def _newest_client(self) -> _WaitingClient:
         if not self._by_newness:
-            self._by_newness = [(client.newness(), name) for name, client in self._clients.items()]
+            self._by_newness = [(self.newness_of(name), name) for name in self._clients]
             heapify_max(self._by_newness)
         while True:
             ranked_as, name = self._by_newness[0]
             client = self._clients.get(name)
-            if client is not None and client.newness() == ranked_as:
+            if client is not None and client.newness(self._workers) == ranked_as:
                 return client
             heappop_max(self._by_newness)
 
@@ -98,4 +99,4 @@ class Subqueue:
         if len(self._by_newness) > 4 * len(self._clients):  # Outdated items collect at the bottom.
             self._by_newness = []
         elif self._by_newness:
-            heappush_max(self._by_newness, (self._clients[name].newness(), name))
+            heappush_max(self._by_newness, (self.newness_of(name), name))
