@@ -175,6 +175,7 @@ def test_another_worker_keeps_the_limit_if_the_deciding_one_stops(stack: ExitSta
     site.play(2, until=35)
     (governor,) = [each for each in site.proxy.workers if each.upstream.overload.is_governor]
     site.proxy.workers.remove(governor)
+    governor.upstream.overload._watch.governor = None  # A worker that dies does not end the limit.
     governor.upstream.overload.configure(is_enabled=False)  # Its replacement would also clear its counts.
     site.play(2)
 

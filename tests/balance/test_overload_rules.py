@@ -257,6 +257,28 @@ def test_a_successor_keeps_the_limit(is_successor: bool) -> None:
     assert (governor.phase, script.places) == ((Phase.HOLD, places) if is_successor else (Phase.WATCH, 0))
 
 
+def test_a_successor_starts_the_trial_for_which_its_predecessor_had_the_evidence() -> None:
+    script, undisturbed = Script(), Script()
+    undisturbed.collapse()
+    script.pile_up()
+    script.governor = Governor(script.figures, script.now, is_successor=True)
+
+    assert script.play(2, 4, served=0) is Phase.TRIAL
+    assert script.places == undisturbed.places
+
+
+@pytest.mark.parametrize(("latency_s", "served", "phase"), [(0.2, 10, Phase.HOLD), (4, 0, Phase.WATCH)])
+def test_a_successor_completes_a_trial(latency_s: float, served: int, phase: Phase) -> None:
+    script, undisturbed = Script(), Script()
+    for each in (script, undisturbed):
+        each.collapse()
+    script.governor = Governor(script.figures, script.now, is_successor=True)
+    for each in (script, undisturbed):
+        each.until(phase, latency_s, served)
+
+    assert (script.changes, script.places) == (undisturbed.changes, undisturbed.places)
+
+
 @pytest.mark.parametrize(
     ("turns", "give_ups", "is_reversed"), [(0, 2, False), (0, 3, True), (100, 9, False), (100, 11, True)]
 )

@@ -22,7 +22,12 @@ COHORT_UNTIL: Final = 7
 COHORT_SIZE: Final = 8
 GOVERNOR: Final = 9  # The slot of the worker that runs the governor.
 GOVERNED_AT: Final = 10
-WORDS: Final = 11
+# A governor's successor needs these too, because it cannot measure them once all clients give up.
+PILED_AT: Final = 11  # When a backlog was last seen to grow.
+CAPACITY: Final = 12  # The responses per second of the saturated backends.
+BEFORE_TRIAL_S: Final = 13  # During a trial, the latency before it, and otherwise 0.
+TRIAL_UNTIL: Final = 14
+WORDS: Final = 15
 
 BINS: Final = 38  # The histogram of the cohort's latencies has four bins per octave, up to about a minute.
 _FIRST_BIN_S: Final = 0.1

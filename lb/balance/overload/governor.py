@@ -23,15 +23,19 @@ from math import inf
 from typing import Final
 
 from lb.balance.overload.figures import (
+    BEFORE_TRIAL_S,
+    CAPACITY,
     CEILING_S,
     COHORT_FROM,
     COHORT_SIZE,
     COHORT_UNTIL,
     ENDED,
     LATENCY_S,
+    PILED_AT,
     PLACE_S,
     PLACES,
     SERVED,
+    TRIAL_UNTIL,
     Figures,
 )
 from lb.balance.overload.history import History, Tick
@@ -98,7 +102,7 @@ class Governor:
     Reads the shared figures on each tick, and writes the limit to them.
 
     Args:
-        is_successor: Another governor has just stopped, and any limit that it has set must be kept.
+        is_successor: Another governor has just stopped, and its evidence and its limit must be kept.
     """
 
     def __init__(self, figures: Figures, now: float, *, is_successor: bool = False) -> None:
@@ -108,22 +112,26 @@ class Governor:
         self._now, self._in_flight, self._backends = now, 0.0, 1  # As of the latest step.
         self._window_from, self._window_served = now, 0.0
         self._places = 0.0  # Of each backend.
-        self._capacity = 1.0  # The responses per second of the saturated backends.
         self._held_at = now
         # WATCH
         self._trend = Trend()
-        self._piled_at = self._paused_until = -inf
+        self._paused_until = -inf
         self._pause_s = PAUSE_S_MIN
-        # TRIAL and CUT
-        self._before_s = inf  # The latency before the phase.
-        self._trial_s = inf  # The latest latency in a trial.
-        self._trial_until = now
+        # TRIAL
+        self._trial_s = inf  # The latest latency.
+        # CUT
+        self._before_s = inf  # The latency before the cut.
         self._uncut_places = 0.0
-        self.ceiling_s: float = figures.words[CEILING_S]
-        if is_successor and figures.words[PLACES]:
-            self._hold(figures.words[PLACES], 0.0)
+        words = figures.words
+        self.ceiling_s: float = words[CEILING_S]
+        if not is_successor:
+            words[PILED_AT] = -inf
+        if not is_successor or not words[PLACES]:
+            self.release()
+        elif words[BEFORE_TRIAL_S]:
+            self.phase = Phase.TRIAL
         else:
-            self._release()
+            self._hold(words[PLACES], 0.0)
 
     def step(self, now: float, in_flight: float, held: float, backends: int) -> Change | None:
         """
@@ -143,7 +151,7 @@ class Governor:
         if self.phase is Phase.TRIAL:
             return self._judge_trial()
         if now > self._held_at + CALM_S:
-            self._release()
+            self.release()
             return Change.CALM
         latency_s = self._cohort_latency_s()
         if latency_s is not None:
@@ -157,19 +165,21 @@ class Governor:
         if window is None:
             return None
         now, latency_s, recent = self._now, window.latency_s, self._history.recent()
-        self._figures.words[LATENCY_S] = latency_s
+        words = self._figures.words
+        words[LATENCY_S] = latency_s
         self._trend.add(window)
         is_measurable = latency_s > SLOW_S and window.served > HOPELESS * window.ended
         if is_measurable and (rate := self._trend.saturated_rate()):
-            self._piled_at, self._capacity = now, rate
-        has_evidence = now < self._piled_at + max(EVIDENCE_S, 2 * latency_s)
+            words[PILED_AT], words[CAPACITY] = now, rate
+        has_evidence = now < words[PILED_AT] + max(EVIDENCE_S, 2 * latency_s)
         is_failing = latency_s > LATE_S and recent.given_up >= max(WINDOW_SAMPLES, recent.served)
         if is_failing and has_evidence and now > self._paused_until:
             self._start_trial(latency_s)
             return Change.STARTED
         return None
 
-    def _release(self) -> None:
+    def release(self) -> None:
+        """End any limit."""
         self.phase, self._trend = Phase.WATCH, Trend()
         self._set_limit(0.0, inf)
 
@@ -182,36 +192,39 @@ class Governor:
         Many backends go on working for clients that have left, so the requests in flight would not show when
         the backlog has been cleared.
         """
-        self.phase, self._before_s, self._trial_s = Phase.TRIAL, latency_s, inf
-        self._trial_until = self._now + TRIAL_S + 2 * max(latency_s, self._in_flight / self._capacity)
-        rate = TRICKLE * self._capacity / self._backends
+        words = self._figures.words
+        capacity = words[CAPACITY] or 1.0  # A record that has moved is empty.
+        self.phase, self._trial_s = Phase.TRIAL, inf
+        words[TRIAL_UNTIL] = self._now + TRIAL_S + 2 * max(latency_s, self._in_flight / capacity)
+        rate = TRICKLE * capacity / self._backends
         place_s = max(1.0, 1.0 / rate)
-        self._set_limit(rate * place_s, place_s)
+        self._set_limit(rate * place_s, place_s, before_trial_s=latency_s)
 
     def _judge_trial(self) -> Change | None:
-        window, is_over = self._take_window(), self._now > self._trial_until
+        words = self._figures.words
+        window, is_over = self._take_window(), self._now > words[TRIAL_UNTIL]
         has_settled = False
         if window is not None:
             has_settled = (
                 window.latency_s <= TARGET * CEILING_S_MIN or window.latency_s > FALL * self._trial_s
             )
             self._trial_s = window.latency_s
-        if self._trial_s <= PROOF * self._before_s and (has_settled or is_over):
+        if self._trial_s <= PROOF * words[BEFORE_TRIAL_S] and (has_settled or is_over):
             self._pass_trial()
         elif is_over:
             self._paused_until = self._now + self._pause_s
             self._pause_s = min(PAUSE_S_MAX, 2 * self._pause_s)
-            self._release()
+            self.release()
             return Change.NO_EFFECT
         return None
 
     def _pass_trial(self) -> None:
-        base_s = self._trial_s
+        words, base_s = self._figures.words, self._trial_s
         # The latency before the trial is about as long as the clients wait.
-        tolerated_s = max(PROOF * self._before_s, 1.5 * base_s)
+        tolerated_s = max(PROOF * words[BEFORE_TRIAL_S], 1.5 * base_s)
         self.ceiling_s = max(CEILING_S_MIN, min(CEILING_FACTOR * base_s, tolerated_s))
         self._held_at, self._pause_s = self._now, PAUSE_S_MIN
-        in_flight = self._capacity * max(base_s, TARGET * self.ceiling_s)  # Little's law.
+        in_flight = words[CAPACITY] * max(base_s, TARGET * self.ceiling_s)  # Little's law.
         self._hold(in_flight / self._backends, base_s)
 
     # HOLD and CUT
@@ -241,10 +254,11 @@ class Governor:
         self._uncut_places = min(self._places, self._in_flight / self._backends)
         self._set_limit(CUT * self._uncut_places, PLACE_FACTOR * latency_s)
 
-    def _set_limit(self, places: float, place_s: float) -> None:
+    def _set_limit(self, places: float, place_s: float, before_trial_s: float = 0.0) -> None:
         words, is_limited = self._figures.words, self.phase is not Phase.WATCH
         self._places = max(1.0, places) if is_limited else 0.0
         words[PLACES], words[PLACE_S], words[CEILING_S] = self._places, place_s, self.ceiling_s
+        words[BEFORE_TRIAL_S] = before_trial_s
         self._open_cohort(self._now + SETTLE_S if is_limited else -inf)
 
     # Measurements

@@ -79,7 +79,9 @@ class AutomaticLimit:
     def configure(self, *, is_enabled: bool) -> None:
         """Switch the limit on or off."""
         if not is_enabled:
-            if self.is_governor and self.places:
+            governor = None if self._watch is None else self._watch.governor
+            if governor is not None and self.places:
+                governor.release()  # Otherwise a successor would resume the limit, without announcing it.
                 self._announce(Change.SWITCHED_OFF)
             self._end_watch()
             self.threshold_s = inf

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from time import monotonic
 
 import h11
 import pytest
@@ -19,6 +20,7 @@ from harness.wire.proxy import DEADLINE_S, Connection, Origin, Proxy, read_respo
 from harness.wire.tcp import greeting, receive, tcp_proxy
 from harness.wire.tls import PEM_FILES, tls_endpoint, tls_origin
 from harness.wire.tls import upstream as tls_upstream
+from lb.balance.overload.figures import ENDED, GOVERNED_AT, GOVERNOR, SERVED
 from lb.model import Route, State, Upstream, UpstreamLimits
 from wire.backends.test_deploy_versions import publish, queue_request, versions
 
@@ -143,6 +145,23 @@ def test_held_requests_start_when_the_limit_ends_or_is_replaced(limits: Upstream
         arrival(setup, 2)
 
 
+def test_a_limit_that_was_switched_off_is_not_resumed() -> None:
+    with limited(ProtocolPair("h1", "h1")) as (setup, _):
+        overload = setup.proxy.server.config.upstreams["app"].overload
+
+        def switch_off_and_on() -> tuple[float, float]:
+            words = overload._watch.figures.words
+            words[GOVERNOR], words[GOVERNED_AT] = 0.0, monotonic()
+            overload.on_tick(monotonic())
+            before = overload.places
+            overload.configure(is_enabled=False)
+            overload.configure(is_enabled=True)
+            overload.on_tick(monotonic())
+            return before, overload.places
+
+        assert setup.proxy.call(switch_off_and_on) == (1, 0)
+
+
 def test_tcp_connections_are_never_held() -> None:
     with greeting(b"hi") as origin, tcp_proxy(origin) as proxy, ExitStack() as sockets:
         impose_limit(proxy, 1)
@@ -200,6 +219,21 @@ def test_the_cache_answers_while_misses_are_held() -> None:
         gate.is_open.set()
         assert read_response(miss)[1] == b"ok"
         assert gate.paths == [b"/cached", b"/slow/1", b"/slow/2"]
+
+
+def test_a_client_that_leaves_has_given_up_even_if_the_cache_still_wants_its_response() -> None:
+    gate = Gate()
+    with caching(gate) as (proxy, _), ExitStack() as sockets:
+        sockets.callback(gate.is_open.set)
+        impose_limit(proxy, 1)
+        impatient = send(proxy, sockets, "/slow")
+        miss = send(proxy, sockets, "/other")
+        await_queue(proxy, 1)
+        impatient.close()
+
+        assert read_response(miss)[1] == b"ok"
+        figures = proxy.server.config.upstreams["app"].overload._watch.figures
+        assert proxy.call(lambda: (figures.words[ENDED], figures.words[SERVED])) == (2, 1)
 
 
 def test_a_held_auth_check_admits_nobody_early() -> None:
