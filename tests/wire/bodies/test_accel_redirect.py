@@ -54,6 +54,7 @@ def redirecting(routes: list[Route], *headers: bytes, status: bytes = b"200 OK")
         ("a1b2", "text/html; charset=big5", "text/html; charset=big5"),
         ("release-1.2", "text/html", "text/html"),
         ("mail.eml", "text/html", "application/octet-stream"),
+        ("a.док", "text/html", "application/octet-stream"),
         ("part.1.3DS", "text/html", "application/octet-stream"),
         ("mail.eml", "message/rfc822", "message/rfc822"),
     ],
