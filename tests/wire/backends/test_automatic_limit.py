@@ -162,6 +162,26 @@ def test_a_limit_that_was_switched_off_is_not_resumed() -> None:
         assert setup.proxy.call(switch_off_and_on) == (1, 0)
 
 
+def test_a_removed_upstream_reports_no_limit() -> None:
+    with limited(ProtocolPair("h1", "h1")) as (setup, _):
+        proxy = setup.proxy
+        upstream = proxy.server.config.upstreams["app"]
+
+        def take_over() -> None:
+            words = upstream.overload._watch.figures.words
+            words[GOVERNOR], words[GOVERNED_AT] = 0.0, monotonic()
+
+        def tick() -> int:
+            upstream.on_tick(monotonic())
+            return proxy.server.worker.view[upstream._automatic_limit]
+
+        proxy.call(take_over)
+        assert proxy.call(tick) == 1
+        proxy.call(upstream.start_drain)
+
+        assert proxy.call(tick) == 0
+
+
 def test_tcp_connections_are_never_held() -> None:
     with greeting(b"hi") as origin, tcp_proxy(origin) as proxy, ExitStack() as sockets:
         impose_limit(proxy, 1)
