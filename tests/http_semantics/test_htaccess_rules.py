@@ -180,6 +180,41 @@ def test_an_ignored_file_only_grants(top: str, below: str, expected: int) -> Non
     assert admitted(top, below, ignored=("/d/.htaccess",)) == expected
 
 
+BLOCK_LIST = "<Files *>\nOrder allow,deny\nAllow from all\nDeny from 192.0.2.1\n</Files>"
+
+
+@pytest.mark.parametrize(
+    ("texts", "expected"),
+    [
+        ((BLOCK_LIST, "Deny from all"), NOBODY),
+        ((BY_NAME + "\n<Files a.*>\nRequire all granted\n</Files>", "Require all denied"), NOBODY),
+        (("<Files *.sql>\nSatisfy any\n</Files>", "Require all denied"), NOBODY),
+        ((BY_NAME, "Deny from all\n" + BLOCK_LIST), NOBODY),
+        ((BLOCK_LIST, "Deny from all", "Allow from all"), EVERYONE),
+        (("Deny from all", BLOCK_LIST), EVERYONE),
+    ],
+)
+def test_no_exception_from_above_opens_a_closed_directory(texts: tuple[str, ...], expected: int) -> None:
+    assert admitted(*texts) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "is_certain"),
+    [
+        (BOTH_VERSIONS, True),
+        ("<Limit GET POST>\nDeny from all\n</Limit>", True),
+        ("Deny from all\n<Files ~ '\\.png$'>\nAllow from all\n</Files>", True),
+        ("<LimitExcept POST>\nRequire all denied\n</LimitExcept>", False),
+        ("Deny from all\n<Limit POST>\nAllow from all\n</Limit>", False),
+        ("Require all denied\n<If \"%{HTTP_HOST} == 'a'\">\nRequire all granted\n</If>", False),
+        ("Deny from all\n<FilesMatch '^(?!config)'>\nAllow from all\n</FilesMatch>", False),
+        ("Deny from all\n<FilesMatch '^\\w++\\.php'>\nAllow from all\n</FilesMatch>", False),
+    ],
+)
+def test_a_denial_with_an_exception_that_is_lost_needs_a_warning(text: str, is_certain: bool) -> None:
+    assert HtaccessRules(text.encode()).closes_directory == is_certain
+
+
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be"])
 def test_a_file_in_utf_16_closes_its_directory(tmp_path, encoding: str) -> None:
     (tmp_path / "data").mkdir()
