@@ -45,6 +45,16 @@ def test_both_remedies_resolve_the_error(workdir, outer, inner):
         assert not warnings_of(workdir, site(outer, ", ".join(filter(None, (inner, remedy, files))), files))
 
 
+@pytest.mark.parametrize(("path", "is_prefix"), [("/api/a.php", True), ("/api/a/", True), ("=/api/a", False)])
+def test_the_confirmation_keeps_the_sites_directory(workdir, path, is_prefix):
+    workdir.write("", "www/index.php")
+    inner = f'path = "{path}", body_max = "1GiB"'
+    [error] = workdir.errors(site(f'path = "/api/", {OTHER}', inner, 'files = "www"\nprotocol = "fastcgi"'))
+
+    assert re.search(r'set files = "[^"]*www" and upstream = "s"', error.hint)
+    assert ("replace each prefix" in error.hint) == is_prefix
+
+
 def test_a_copy_with_the_methods_of_the_outer_route_resolves_the_error(workdir):
     text = site(f'method = ["POST", "PUT"], {OTHER}', UPLOAD)
     assert "add a copy of this route" in workdir.errors(text)[0].hint
