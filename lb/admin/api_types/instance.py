@@ -16,7 +16,6 @@ from lb.admin.api_types.registry import (
     LockHolder,
     UnixTime,
 )
-from lb.config.source import diagnostics
 from lb.model import CertificateSource, CertificateState
 from lb.support.json_types import JsonDict
 
@@ -402,6 +401,24 @@ class OpenApiDocument(TypedDict):
     security: list[dict[str, list[str]]]
 
 
+class ConfigError(TypedDict):
+    """
+    One config error. `line` and `column` count from 1; line 0 means the whole file.
+
+    `width` is the number of characters to underline, and `hint` suggests a fix. If the line is
+    long, `source_line` is an excerpt, and `at` is the error's column within it.
+    """
+
+    file: str
+    line: int
+    column: int
+    message: str
+    source_line: str
+    width: int
+    hint: str
+    at: int
+
+
 class ProblemExtensions(TypedDict, total=False):
     """The fields that only some error codes have."""
 
@@ -409,7 +426,7 @@ class ProblemExtensions(TypedDict, total=False):
     idempotency_key: str
     holder: LockHolder | None
     rollout: Rollout
-    errors: list[diagnostics.Problem]
+    errors: list[ConfigError]
     count: int
     text: str
     compact_revision: int

@@ -7,7 +7,6 @@ from inspect import cleandoc
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NotRequired, Required, Union, get_args, get_origin, get_type_hints
 
-from lb.config.source import diagnostics
 from lb.support.json_types import JsonDict
 
 SCALARS: dict[object, JsonDict] = {
@@ -18,8 +17,6 @@ SCALARS: dict[object, JsonDict] = {
     NoneType: {"type": "null"},
     Any: {},
 }
-# The schema names of the dataclasses that the API returns with all of their fields.
-DATACLASSES = {diagnostics.Problem: "ConfigError"}
 
 
 class SchemaKeywords:
@@ -65,15 +62,15 @@ def schema_for(hint: Any, components: JsonDict) -> JsonDict:
 
 
 def _add_component(cls: Any, components: JsonDict) -> JsonDict:
-    """Add the schema of a `TypedDict` or a dataclass to `components`, and return a reference to it."""
-    name = DATACLASSES.get(cls, cls.__name__)
+    """Add the schema of a `TypedDict` to `components`, and return a reference to it."""
+    name = cls.__name__
     if name not in components:
         hints = get_type_hints(cls, include_extras=True)
         components[name] = {
             "type": "object",
             "description": cleandoc(cls.__doc__ or ""),
             "properties": {key: schema_for(hint, components) for key, hint in hints.items()},
-            "required": [key for key in hints if key in getattr(cls, "__required_keys__", hints)],
+            "required": [key for key in hints if key in cls.__required_keys__],
             # Handlers reject unknown request fields, but later versions may add response fields.
             "additionalProperties": not cls.__module__.endswith(".request_bodies"),
         }

@@ -19,12 +19,7 @@ SOURCE_COLUMNS_MAX = 160  # Longer quoted lines are trimmed around the error.
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """
-    One config error. `line` and `column` count from 1; line 0 means the whole file.
-
-    `width` is the number of characters to underline, and `hint` suggests a fix. If the line is
-    long, `source_line` is an excerpt, and `at` is the error's column within it. `cause` is not published.
-    """
+    """One config error. The admin API publishes it without `cause`, as a `ConfigError`."""
 
     file: str
     line: int
