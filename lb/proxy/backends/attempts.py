@@ -258,7 +258,7 @@ class Attempts:
     def record_give_up(self, waited_s: float, now: float) -> None:
         """Count a client that leaves or times out in the queue, or after waiting `waited_s` for a backend."""
         if self.queued is not None:
-            self._upstream.dispatcher.record_give_up(now)
+            self._upstream.dispatcher.record_departure(self.queued, now)
         elif self.endpoint is not None and waited_s > 0 and self._recorded != self.started:
             # The automatic limit begins with the queue inside the backends, in which clients have given up.
             if self._wait_ends_at or self._needs_place:

@@ -261,6 +261,15 @@ class Dispatcher:
         if self.places.limit:
             queue_order.record_give_up(self._load.words, now)
 
+    def record_departure(self, entry: QueuedRequest, now: float) -> None:
+        """
+        Count a client that leaves the queue as giving up, unless a more patient one is still ahead of it.
+
+        The oldest request is then worth serving, and a reversed order would let it time out.
+        """
+        if self.queue.is_newest_first or entry is self.queue.oldest():
+            self.record_give_up(now)
+
     def leave_queue(self, entry: QueuedRequest) -> None:
         """Remove a request from the queue."""
         self.queue.remove(entry)

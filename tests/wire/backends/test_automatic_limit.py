@@ -83,6 +83,25 @@ def test_once_clients_give_up_the_newest_request_goes_first(ends: ProtocolPair) 
         assert arrival(setup, 1).path == b"/page/2"
 
 
+def test_clients_that_leave_behind_a_patient_one_do_not_reverse_the_order() -> None:
+    with limited(ProtocolPair("h1", "h1")) as (setup, clients):
+        clients.enter_context(setup.client()).send(b"/page/0")
+        running = arrival(setup, 0)
+        clients.enter_context(setup.client()).send(b"/page/patient")
+        await_queue(setup.proxy, 1)
+        for _ in range(5):
+            with setup.client() as impatient:
+                impatient.send(b"/page/left")
+                await_queue(setup.proxy, 2)
+            await_queue(setup.proxy, 1)
+        clients.enter_context(setup.client()).send(b"/page/new")
+        await_queue(setup.proxy, 2)
+
+        running.respond()
+
+        assert arrival(setup, 1).path == b"/page/patient"
+
+
 @pytest.mark.parametrize(
     ("path", "fields"),
     [
