@@ -84,6 +84,20 @@ def test_a_kind_that_has_bypassed_the_backlog_keeps_its_margin_under_the_limit()
     assert not learn(kinds, *[2] * 3, start=99)
 
 
+@pytest.mark.parametrize(
+    ("seconds", "is_served", "is_spared"), [(1, True, True), (2, True, False), (1, False, False)]
+)
+def test_a_trial_spares_a_kind_that_was_served_ahead_of_the_backlog(
+    seconds: float, is_served: bool, is_spared: bool
+) -> None:
+    kinds = RequestKinds()
+    kinds.record(b"a", 0, seconds, 2, is_served=is_served)
+    learn(kinds, *[0.5] * 20)
+
+    assert kinds.is_exempt(b"a", before_trial_s=3) is is_spared
+    assert not kinds.is_exempt(b"a")
+
+
 def test_unique_paths_do_not_displace_a_kind_in_use() -> None:
     kinds = RequestKinds()
     for number in range(3 * KINDS_MAX):

@@ -101,9 +101,10 @@ class Attempts:
     """
 
     __slots__ = (
-        "_is_backing_off", "_is_probe", "_needs_place", "_owner", "_record", "_recorded", "_tried",
-        "_upstream", "_uses_budget", "_wait_ends_at", "endpoint", "excluded", "has_pinned_connection",
-        "is_set_aside", "is_stream_open", "key", "preferred", "queued", "started", "was_sent",
+        "_has_closed_early", "_is_backing_off", "_is_probe", "_needs_place", "_owner", "_record", "_recorded",
+        "_tried", "_upstream", "_uses_budget", "_wait_ends_at", "endpoint", "excluded",
+        "has_pinned_connection", "is_set_aside", "is_stream_open", "key", "preferred", "queued", "started",
+        "was_sent",
     )  # fmt: skip
 
     # Set by `open`.
@@ -121,6 +122,7 @@ class Attempts:
         self.started = now
         self.has_pinned_connection = self.was_sent = self.is_set_aside = self.is_stream_open = False
         self._is_backing_off = self._is_probe = self._uses_budget = self._needs_place = False
+        self._has_closed_early = False
         self._recorded = 0.0  # The start of the last attempt that the automatic limit has learnt from.
         self._wait_ends_at = 0.0  # See `Dispatcher.wait_deadline`.
 
@@ -257,6 +259,8 @@ class Attempts:
 
     def record_give_up(self, waited_s: float, now: float) -> None:
         """Count a client that leaves or times out in the queue, or after waiting `waited_s` for a backend."""
+        if self._has_closed_early:  # Either it is still reading, like `nc -N`, or it never meant to wait.
+            return
         if self.queued is not None:
             self._upstream.dispatcher.record_departure(self.queued, now)
         elif self.endpoint is not None and waited_s > 0 and self._recorded != self.started:
@@ -265,6 +269,10 @@ class Attempts:
                 self._upstream.dispatcher.record_give_up(now)
             if waited_s > SLOW_S:  # A client that leaves sooner has probably changed its mind.
                 self.record_wait(waited_s, now, is_served=False)
+
+    def record_half_close(self, waited_s: float) -> None:
+        """Note that the client has closed its sending side after waiting `waited_s` for the response."""
+        self._has_closed_early = waited_s <= SLOW_S
 
     def open_stream(self, status: int, now: float) -> None:
         """Count a stream as a response, and no longer as load, because it may stay open for hours."""

@@ -14,7 +14,15 @@ from typing import Final
 
 from lb.balance.load import UpstreamLoad
 from lb.balance.load_figures import WATCHED_UNTIL
-from lb.balance.overload.figures import GOVERNED_AT, GOVERNOR, LATENCY_S, PLACE_S, PLACES, Figures
+from lb.balance.overload.figures import (
+    BEFORE_TRIAL_S,
+    GOVERNED_AT,
+    GOVERNOR,
+    LATENCY_S,
+    PLACE_S,
+    PLACES,
+    Figures,
+)
 from lb.balance.overload.governor import CALM_S, SLOW_S, Change, Governor
 from lb.balance.overload.kinds import PROMPT_S, RequestKinds
 from lb.balance.record_table import COUNTS, RecordLease
@@ -107,7 +115,7 @@ class AutomaticLimit:
         """Whether a request of this `request_kind` needs a place. An empty kind never does."""
         if self._watch is None or not kind:
             return False
-        is_exempt = self._watch.kinds.is_exempt(kind)
+        is_exempt = self._watch.kinds.is_exempt(kind, self._watch.figures.words[BEFORE_TRIAL_S])
         return not (is_auxiliary_path(kind) if is_exempt is None else is_exempt)
 
     def take_place(self, attempt: object, endpoint: LiveEndpoint, now: float) -> None:
@@ -137,7 +145,8 @@ class AutomaticLimit:
         watch = self._watch
         if watch is None:
             return
-        watch.kinds.record(kind, started, seconds, 0.0 if self.places else watch.figures.words[LATENCY_S])
+        backlog_s = 0.0 if self.places else watch.figures.words[LATENCY_S]
+        watch.kinds.record(kind, started, seconds, backlog_s, is_served=is_served)
         if had_place or (not self.places and seconds > PROMPT_S):
             watch.figures.record_end(started, seconds, is_served=is_served)
 
@@ -165,6 +174,7 @@ class AutomaticLimit:
         if self.places:
             self._load.words[WATCHED_UNTIL] = now + CALM_S
             self._expire_places(watch, now - watch.figures.words[PLACE_S])
+        self._dispatcher.start_patient(watch.figures.words[BEFORE_TRIAL_S], now)
 
     def _govern(self, watch: _Watch, now: float) -> None:
         words, worker = watch.figures.words, self._load.table.worker

@@ -33,6 +33,9 @@ from lb.proxy.worker_state import WorkerState
 # The automatic limit holds this many of an upstream's requests in the instance, and these bytes in a worker.
 HELD_REQUESTS_MAX: Final = 5_000
 HELD_BYTES_MAX: Final = 32 * 1024 * 1024
+OUTLAST_FACTOR: Final = (
+    2.0  # A client is patient once it has waited this many times as long as any that left.
+)
 
 
 class Dispatcher:
@@ -55,6 +58,7 @@ class Dispatcher:
         self._load = load
         self._limits = UpstreamLimits()
         self._held_s_max = 0.0  # How long the automatic limit holds a request.
+        self._patience_s = 0.0  # During a trial, the longest wait after which a client has left the queue.
         self._regular: set[LiveEndpoint] = set()  # The usable endpoints, except for backups.
         self._backups: set[LiveEndpoint] = set()
         self._by_version: dict[int, set[LiveEndpoint]] = {}  # The regular endpoints.
@@ -267,6 +271,7 @@ class Dispatcher:
 
         The oldest request is then worth serving, and a reversed order would let it time out.
         """
+        self._patience_s = max(self._patience_s, now - entry.queued_at)
         if self.queue.is_newest_first or entry is self.queue.oldest():
             self.record_give_up(now)
 
@@ -285,6 +290,29 @@ class Dispatcher:
             self._dispatch_soon()
 
     # Giving free places to queued requests.
+
+    def start_patient(self, before_trial_s: float, now: float) -> None:
+        """
+        During a trial of the automatic limit, start the requests that have outlasted the clients that leave.
+
+        They would have been served without the limit, which has not yet shown that it helps anybody.
+
+        Args:
+            before_trial_s: The latency before the trial, or 0 if there is no trial.
+        """
+        self._patience_s = max(self._patience_s, before_trial_s) if before_trial_s else 0.0
+        while before_trial_s and not self.unreachable:
+            entry = self.queue.oldest()
+            if entry is None or now - entry.queued_at < OUTLAST_FACTOR * self._patience_s:
+                return
+            endpoint = entry.affinity
+            if endpoint is None:
+                avoided = self._outside_tier(entry.version, entry.avoided)
+                endpoint = entry.upstream.select(avoided, entry.key, now)
+            if endpoint is None:
+                return
+            entry.waiter.on_dequeued(endpoint, now)
+            self.places.update(endpoint)
 
     def _dispatch_soon(self) -> None:
         if self.queue and not self._is_dispatch_due:

@@ -7,17 +7,18 @@ from time import monotonic
 
 from harness.wire.proxy import Proxy, until
 from lb.balance.load_figures import WATCHED_UNTIL
-from lb.balance.overload.figures import GOVERNED_AT, GOVERNOR, PLACE_S, PLACES
+from lb.balance.overload.figures import BEFORE_TRIAL_S, GOVERNED_AT, GOVERNOR, PLACE_S, PLACES
 from lb.balance.record_table import RecordLease
 
 
-def impose_limit(proxy: Proxy, places: float, place_s: float = inf) -> None:
+def impose_limit(proxy: Proxy, places: float, place_s: float = inf, before_trial_s: float = 0.0) -> None:
     """Act as another worker that governs the upstream `app`, and wait until the proxy follows it."""
     upstream = proxy.server.config.upstreams["app"]
 
     def govern() -> None:
         words = RecordLease(upstream.load.table, "overload app", monotonic()).words
         words[GOVERNOR], words[GOVERNED_AT], words[PLACES], words[PLACE_S] = -1.0, inf, float(places), place_s
+        words[BEFORE_TRIAL_S] = float(before_trial_s)
         upstream.load.words[WATCHED_UNTIL] = inf
         proxy.server.worker.deadlines.wake()
 

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from time import monotonic
+from time import monotonic, sleep
 
 import h11
 import pytest
@@ -21,6 +21,7 @@ from harness.wire.tcp import greeting, receive, tcp_proxy
 from harness.wire.tls import PEM_FILES, tls_endpoint, tls_origin
 from harness.wire.tls import upstream as tls_upstream
 from lb.balance.overload.figures import ENDED, GOVERNED_AT, GOVERNOR, SERVED
+from lb.balance.overload.governor import SLOW_S
 from lb.model import Route, State, Upstream, UpstreamLimits
 from wire.backends.test_deploy_versions import publish, queue_request, versions
 
@@ -132,6 +133,50 @@ def test_a_grpc_call_with_a_deadline_is_held() -> None:
         running.respond()
 
         assert client.wait(call).status == 200
+
+
+def test_a_trial_does_not_hold_a_client_that_outlasts_the_others() -> None:
+    with limited(ProtocolPair("h1", "h1"), before_trial_s=0.1) as (setup, clients):
+        clients.enter_context(setup.client()).send(b"/page")
+        arrival(setup, 0)
+
+        assert clients.enter_context(setup.client()).ask(b"/other").status == 200
+
+
+@pytest.mark.parametrize(("patience_s", "started"), [(0, 2), (80, 1)])
+def test_a_trial_keeps_holding_while_clients_still_leave_after_such_a_wait(
+    patience_s: float, started: int
+) -> None:
+    with limited(ProtocolPair("h1", "h1")) as (setup, clients):
+        proxy, upstream = setup.proxy, setup.proxy.server.config.upstreams["app"]
+        clients.enter_context(setup.client()).send(b"/page/0")
+        arrival(setup, 0)
+        clients.enter_context(setup.client()).send(b"/page/1")
+        await_queue(proxy, 1)
+
+        def play() -> int:
+            entry = upstream.dispatcher.queue.oldest()
+            upstream.dispatcher.record_departure(entry, entry.queued_at + patience_s)
+            upstream.dispatcher.start_patient(3.0, entry.queued_at + 100)
+            return len(upstream.overload._watch.places)
+
+        assert proxy.call(play) == started
+
+
+def test_a_client_that_half_closes_with_its_request_has_not_given_up() -> None:
+    def respond_after_the_half_close(connection: Connection, _: int) -> None:
+        connection.request()
+        assert connection.request() is None
+        connection.send(response(b"ok"))
+
+    with Origin(respond_after_the_half_close) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        impose_limit(proxy, 1)
+        sock.sendall(b"GET /report HTTP/1.1\r\nHost: a\r\n\r\n")
+        sock.shutdown(socket.SHUT_WR)
+
+        assert read_response(sock)[1] == b"ok"
+        words = proxy.server.config.upstreams["app"].overload._watch.figures.words
+        assert proxy.call(lambda: (words[ENDED], words[SERVED])) == (1, 1)
 
 
 def test_an_unrecognised_long_poll_loses_its_place_but_not_its_response() -> None:
@@ -268,6 +313,7 @@ def test_a_client_that_leaves_has_given_up_even_if_the_cache_still_wants_its_res
         impatient = send(proxy, sockets, "/slow")
         miss = send(proxy, sockets, "/other")
         await_queue(proxy, 1)
+        sleep(1.2 * SLOW_S)  # The client's patience. To close sooner is not to give up.
         impatient.close()
 
         assert read_response(miss)[1] == b"ok"
