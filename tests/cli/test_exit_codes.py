@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -75,7 +76,7 @@ SENT_ONCE = {
 WITHOUT_WAIT = SENT_ONCE | {"backend override", "cluster transfer-leader"}
 # The reads that precede a write.
 LOOKUPS: dict[str, dict[str, Any]] = {
-    "/v1/status": {"upgrade": None},
+    "/v1/status": {"upgrade": None, "pid": os.getpid()},
     "/v1/cluster": {"waiting_for": [], "members": [{"name": "b"}]},
     "/v1/cluster/backup": {"id": "c", "revision": 1, "upstreams": {"app": {"revision": 1}}},
     "/v1/hosts": {"hosts": [], "sites": ["shop"], "total": 0, "next": None},

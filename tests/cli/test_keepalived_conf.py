@@ -56,15 +56,16 @@ def test_check_has_a_plain_address_or_the_config_has_a_warning(
     config = config_with(admin=admin)
     probe = local_probe_address(config)
     assert (probe and str(probe)) == expected
-    assert ("admin.probe_address" in "".join(virtual_address_warnings(config))) is (expected is None)
+    messages = "".join(each.message for each in virtual_address_warnings(config))
+    assert ("admin.probe_address" in messages) is (expected is None)
 
 
 def test_settings_that_refuse_clients_have_warnings() -> None:
     listener = {"web": {"address": "0.0.0.0:80"}}
     config = config_with(["10.0.0.100", "FD00::1"], listener=listener, instance={"shutdown_delay": "1s"})
     delay, unserved = virtual_address_warnings(config)
-    assert "instance.shutdown_delay" in delay
-    assert "no listener accepts connections on the virtual address fd00::1" in unserved
+    assert "instance.shutdown_delay" in delay.message
+    assert "no listener accepts connections on the virtual address fd00::1" in unserved.message
 
 
 @pytest.mark.parametrize(

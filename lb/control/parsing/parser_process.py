@@ -96,7 +96,7 @@ class LoadedConfigJson(TypedDict):
     files: list[str]
     digest: str
     warnings: list[str]  # Another version reads these in an upgrade.
-    placed_warnings: list[dict[str, Any]]
+    placed_warnings: list[object]
     rollout: object
     checked_pairs: CheckedPairs
     include_patterns: list[str]
@@ -409,9 +409,7 @@ def loaded_config_from_dict(
         config=known or validate(with_pooled_entries(data["config"])),
         files=tuple(data["files"]),
         digest=data["digest"],
-        placed_warnings=tuple(
-            from_json(PlacedWarning, dict(each)) for each in data.get("placed_warnings", ())
-        ),
+        placed_warnings=tuple(from_json(PlacedWarning, each) for each in data.get("placed_warnings", ())),
         rollout=from_json(rollout.AppliedRollout, data["rollout"]) if data["rollout"] else None,
         checked_pairs=data["checked_pairs"],
         include_patterns=tuple(data["include_patterns"]),
