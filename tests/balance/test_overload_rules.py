@@ -218,8 +218,7 @@ def test_a_trial_without_effect_ends_and_is_not_repeated_without_new_evidence() 
 
     assert script.play(300, 4, served=0) is Phase.WATCH
     assert script.places == 0
-    assert script.changes[:2] == [Change.STARTED, Change.NO_EFFECT]
-    assert script.changes.count(Change.STARTED) <= 3
+    assert script.changes == [Change.STARTED, Change.NO_EFFECT]
 
 
 def test_the_limit_grows_while_responses_are_prompt_and_ends_without_a_queue() -> None:

@@ -212,6 +212,7 @@ class Governor:
         if self._trial_s <= PROOF * words[BEFORE_TRIAL_S] and (has_settled or is_over):
             self._pass_trial()
         elif is_over:
+            words[PILED_AT] = -inf  # The evidence is refuted, and justifies no further trial.
             self._paused_until = self._now + self._pause_s
             self._pause_s = min(PAUSE_S_MAX, 2 * self._pause_s)
             self.release()
