@@ -253,7 +253,9 @@ def upstream_findings(
             detail += f"; its requests have failed over to {', '.join(served_by)}"
         yield Finding(DOWN, name, f"{name} {detail}", detail, delay_s)
     if effect := limit or _describe_overload(symptoms):
-        text = f"the backends of {name} are overloaded: {effect}; {OVERLOAD_ADVICE}"
+        # Wherever the text is shown, `full_queues` already gives the limit's figures, for all members.
+        summary = "Accord holds back the excess requests" if limit else effect
+        text = f"the backends of {name} are overloaded: {summary}; {OVERLOAD_ADVICE}"
         yield Finding(OVERLOADED, name, text, effect)
 
 

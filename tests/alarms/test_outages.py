@@ -271,6 +271,7 @@ def test_automatic_limit_raises_the_alarm_with_its_figures() -> None:
 
     assert (finding.name, finding.detail) == ("upstream-overloaded", "it holds 7")
     assert "requests_per_backend" not in finding.text
+    assert "it holds 7" not in finding.text  # The status and the dashboard would show it twice.
 
 
 def test_overload_within_the_limit_is_no_outage_and_ends() -> None:
