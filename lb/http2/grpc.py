@@ -72,3 +72,10 @@ def grpc_status_fields(reply: Reply) -> Fields:
         (b"grpc-status", b"%d" % status_of_proxy_error(reply.status)),
         (b"grpc-message", message.encode()),
     ]
+
+
+def abort_message(outcome: str) -> bytes:
+    """Return the `grpc-message` of a call that ends with `outcome` after its response has begun."""
+    if outcome == "stream_age":
+        return b"the call has reached stream_age_max"
+    return b"the response was truncated"

@@ -153,7 +153,8 @@ def test_call_ends_at_its_maximum_age() -> None:
         started = monotonic()
         waiting = client.send(b"/hang", *CALL, method=b"POST")
 
-        assert client.wait(watch(client)).trailers[b"grpc-status"] == b"14"
+        trailers = client.wait(watch(client)).trailers
+        assert trailers == {b"grpc-status": b"14", b"grpc-message": b"the call has reached stream_age_max"}
         assert monotonic() - started >= 0.4
         assert not client.answers[waiting].ended
         assert [each.end for each in proxy.server.worker.failed] == ["stream_age"]

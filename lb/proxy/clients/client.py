@@ -143,8 +143,8 @@ class Client(ABC):
         """Handle the end of the exchange: continue with the next request, or close."""
 
     @abstractmethod
-    def abort(self) -> None:
-        """Abort, so that the client cannot mistake a truncated response for a complete one."""
+    def abort(self, outcome: str) -> None:
+        """Abort with `outcome`, so that the client cannot mistake a truncated response for a complete one."""
 
     # The request body.
 

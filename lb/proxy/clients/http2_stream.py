@@ -474,7 +474,7 @@ class Http2Stream(Client):
         self._free_request_memory()
         self._connection.on_response_done(self)
 
-    def abort(self) -> None:
+    def abort(self, outcome: str) -> None:
         self.exchange = None
         self._release_window()
         is_grpc_call = grpc.is_grpc(self._request)
@@ -485,7 +485,7 @@ class Http2Stream(Client):
             self._response_done = True
             fields = [
                 (b"grpc-status", b"%d" % grpc.UNAVAILABLE),
-                (b"grpc-message", b"the response was truncated"),
+                (b"grpc-message", grpc.abort_message(outcome)),
             ]
             try:
                 self._connection.engine.send_trailers(self.id, fields)
