@@ -109,6 +109,16 @@ def test_explain_shows_the_roles_at_the_time_of_a_connection(shared: Shared, db:
     assert roles == {db.a.address: "primary", db.b.address: "replica", db.c.address: None}
 
 
+def test_a_drained_replica_is_unhealthy_only_while_it_is_down(shared: Shared, db: Databases) -> None:
+    db.only_pass(db.a)
+    one = shared(db.config(FOLLOW))
+    assert lb(one, "backend", "drain", "app", db.b.address).status == 0
+
+    until(lambda: re.search(f"{db.b.address}  drain.*, replica\n", lb(one, "status").out), "the replica")
+    db.b.answers = False
+    until(lambda: re.search(f"{db.b.address}  drain.*, unhealthy\n", lb(one, "status").out), "its failure")
+
+
 def test_primary_whose_own_port_refuses_is_replaced(shared: Shared, db: Databases) -> None:
     one = shared(db.config(ELECT))
     assert write_once(one) == "a"
