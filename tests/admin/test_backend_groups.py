@@ -11,6 +11,8 @@ import pytest
 from admin.test_sites import configure, run
 from harness.admin_api import AdminHarness
 from lb.admin.views import upstream_entry
+from lb.cli.toolkit.formats import now
+from lb.cli.toolkit.output import format_utc
 from lb.cluster.log.registry_store import NoQuorum, RefusedError
 from lb.registry.commands import Command, Reply
 from lb.registry.places import SetPlace
@@ -90,6 +92,16 @@ def test_a_name_that_does_not_resolve_needs_force(estate: AdminHarness) -> None:
     assert (estate.ask("PATCH", "/v1/backends", body).code, drained(estate)) == ("conflict", [])
     assert estate.ask("PATCH", "/v1/backends?force=true", body).status == 200
     assert drained(estate) == ["machine web.example"]
+
+
+@pytest.mark.parametrize("options", [(), ("--dry-run",)])
+def test_a_timed_drain_says_when_it_ends(estate: AdminHarness, options: tuple[str, ...]) -> None:
+    earliest = format_utc(now() + 7200)
+
+    result = run(estate, "backend", "drain", "--machine", "10.0.0.1", "--for", "2h", *options)
+
+    ends = re.findall(r"draining until (.+ UTC)", result.output)
+    assert [earliest <= end <= format_utc(now() + 7200) for end in ends] == [True, True]
 
 
 def test_a_dry_run_reports_the_result_and_changes_nothing(estate: AdminHarness) -> None:

@@ -12,7 +12,7 @@ from lb.admin import api_types as api
 from lb.cli.toolkit.admin_client import ApiProblemError, send_write_request
 from lb.cli.toolkit.completion import backend_names, upstream_names
 from lb.cli.toolkit.options import QUERY_META_KEY, combine_options
-from lb.cli.toolkit.output import echo_err, format_count, print_result, print_table
+from lb.cli.toolkit.output import echo_err, format_count, format_utc, print_result, print_table
 from lb.cli.toolkit.writes import finish_write, is_waiting
 from lb.cli.traffic.drain_wait import poll_upstreams, wait_drained
 from lb.errors import UsageError
@@ -117,10 +117,15 @@ def _set_state(group: Group, state: str) -> api.GroupResult:
         raise
 
 
+def _format_state(backend: api.GroupBackend) -> str:
+    state, until = backend["state"], backend["until"]
+    return f"{state} until {format_utc(until)}" if until else state
+
+
 def _print_backends(data: api.GroupResult) -> None:
     backends = data["backends"]
     rows = [
-        (each["upstream"], each["backend"], address, each["state"])
+        (each["upstream"], each["backend"], address, _format_state(each))
         for each in backends
         for address in each.get("endpoints") or [each["address"]]
     ]
