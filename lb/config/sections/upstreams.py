@@ -111,6 +111,16 @@ class CheckHeaderName(HeaderName):
         return name
 
 
+class BackendProtocol(Choice):
+    """The value of `protocol`, where gRPC is a likely guess."""
+
+    def parse(self, value: object) -> str:
+        """Parse the protocol, and lead from gRPC to HTTP/2."""
+        if self.require_str(value).lower() in ("grpc", "grpcs"):
+            raise value_error("gRPC is not a protocol of its own, because it runs over HTTP/2", 'write "h2"')
+        return Choice.parse(self, value)
+
+
 class Health(Section):
     """An active health check. It runs only if `path` is set or `type` is not "http"."""
 
@@ -149,7 +159,7 @@ class Health(Section):
     port: Annotated[int, Integer(1, 65535)] | None = setting(
         None, "Port to send health checks to. Defaults to the backend's port.", 8081
     )
-    protocol: Annotated[str, Choice(("http/1.1", "h2"))] | None = setting(
+    protocol: Annotated[str, BackendProtocol(("http/1.1", "h2"))] | None = setting(
         None,
         'Protocol of an "http" health check, for example on another `port`. Defaults to the upstream\'s'
         " `protocol`.",
@@ -645,7 +655,7 @@ class UpstreamKeys(Section):
         'Host header to send to backends: "preserve" passes on the client\'s Host header,'
         ' "backend" uses the backend\'s address, and any other value is sent as it is.',
     )
-    protocol: Annotated[str, Choice(("http/1.1", "h2", FASTCGI))] = setting(
+    protocol: Annotated[str, BackendProtocol(("http/1.1", "h2", FASTCGI))] = setting(
         "http/1.1",
         'Protocol to use with backends. gRPC requires "h2" (HTTP/2). With TLS, HTTP/2 is negotiated by'
         ' ALPN. Without TLS, Accord uses prior knowledge (h2c). PHP-FPM requires "fastcgi".',
