@@ -237,7 +237,7 @@ def test_a_removed_upstream_reports_no_limit() -> None:
 
         def tick() -> int:
             upstream.on_tick(monotonic())
-            return proxy.server.worker.view[upstream._automatic_limit]
+            return proxy.server.worker.view[upstream._gauges.automatic_limit]
 
         proxy.call(take_over)
         assert proxy.call(tick) == 1
