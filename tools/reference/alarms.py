@@ -64,6 +64,7 @@ Each instance raises `upstream-down` in these cases:
 - For 30 seconds, at least five requests that used to succeed have failed, and so have half of the pages.
 
 A request fails if it gets a 5xx status or a broken response, or if Accord or the client gives up waiting.
+A failure in the queue counts only until any page succeeds.
 Static files, cached responses, assets, redirects, 4xx responses and paths such as `/healthz` are not pages.
 One client's failures suffice only if no other client has used the site for five minutes.
 The alarms of the individual backends are not sent, unless they outlast the outage.
