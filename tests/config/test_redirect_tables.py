@@ -40,6 +40,8 @@ def test_files_as_people_save_them(content):
     ("line", "old", "new"),
     [
         ("/a,b /c;d", "/a,b", "/c;d"),
+        ('/a "/b,301"', "/a", "/b,301"),
+        ("/a /b,3010", "/a", "/b,3010"),
         ("/a,b;/c", "/a,b", "/c"),
         ('"/a,b",/c', "/a,b", "/c"),
         ('"/a:" "/b,";', "/a:", "/b,"),
@@ -67,6 +69,10 @@ def test_rows_are_normalised():
     [
         (b"/a /b\n/half", 2, "only an old path and its target"),
         (b"/a,/b,301", 1, "only an old path and its target"),
+        (b"/a /b,301", 1, "a status follows"),
+        (b"/a\t/b;308;", 1, "a status follows"),
+        (b"/a,/b;302", 1, "a status follows"),
+        (b"/a /b?x=1,301,why", 1, "a status follows"),
         (b"/a: /b", 1, "ends with a separator"),
         (b"/a /b,", 1, "ends with a separator"),
         (b"/a,/b # why", 1, "has a space"),

@@ -41,6 +41,7 @@ _EMPTY_CELLS: Final = re.compile(r'[\s,;"]*+(?:#.*)?')  # How a spreadsheet save
 _DELIMITERS: Final = "\t,;"
 _OLD_PATH_ENDINGS: Final = (",", ";", ":", "|", ">")  # Without quotes, these may be separators.
 _TARGET_ENDINGS: Final = (",", ";")
+_STATUS_COLUMN: Final = re.compile(r"[,;|]30[12378](?![^,;|])")
 # Copying from a page adds these. The joiners U+200C and U+200D belong to words, unless they are at an edge.
 _INVISIBLE: Final = re.compile(
     r"[\xad\u200b\u200e\u200f\u202a-\u202e\u2060-\u2069\ufeff]"
@@ -138,6 +139,12 @@ def parse_rows(content: bytes) -> Iterator[Row]:
             old, new = _split_line(text)
         except ValueError as error:
             raise RowError(Row("", "", number), str(error)) from None
+        if _STATUS_COLUMN.search(new) and not _is_quoted(new, text):
+            raise RowError(
+                Row(old, new, number),
+                "a status follows the target; remove it and set status in the plugin, or put the whole"
+                " target in quotes",
+            )
         yield Row(old, new, number)
 
 
@@ -180,15 +187,15 @@ def _cells(text: str, delimiter: str) -> list[str]:
 
 def _is_clean_split(old: str, new: str, line: str) -> bool:
     """Whether `line` was split into a path and a target, of which neither has kept a separator."""
-
-    def is_quoted(word: str) -> bool:
-        return f'"{word}"' in line or f"'{word}'" in line
-
     return (
         _TARGET_START.match(new) is not None
-        and (is_quoted(old) or not old.endswith(_OLD_PATH_ENDINGS))
-        and (is_quoted(new) or not (new.endswith(_TARGET_ENDINGS) or len(new.split()) > 1))
+        and (_is_quoted(old, line) or not old.endswith(_OLD_PATH_ENDINGS))
+        and (_is_quoted(new, line) or not (new.endswith(_TARGET_ENDINGS) or len(new.split()) > 1))
     )
+
+
+def _is_quoted(word: str, line: str) -> bool:
+    return f'"{word}"' in line or f"'{word}'" in line
 
 
 def _unquote(word: str) -> str:
