@@ -55,6 +55,24 @@ def test_the_confirmation_keeps_the_sites_directory(workdir, path, is_prefix):
     assert ("replace each prefix" in error.hint) == is_prefix
 
 
+@pytest.mark.parametrize(
+    ("outer", "inner", "advice"),
+    [
+        ("/blog/", "/blog/a.php", "move this route's settings [^=]*"),
+        ("/blog/", "=/blog/a.php", "move this route's settings [^=]*"),
+        ("/blog/", "/blog/a/", 'move .* its own index.php, set files = "[^"]*/app/a" and .*'),
+        ("~^/blog/", "/blog/a.php", 'replace each prefix .* set files = "[^"]*/app" and .*'),
+        ("~^/blog/", "=/blog/a.php", 'set files = "[^"]*/app" and .*'),
+    ],
+)
+def test_the_hint_names_only_a_directory_that_has_the_applications_scripts(workdir, outer, inner, advice):
+    workdir.write("", "app/index.php")
+    mount = f'path = "{outer}", {OTHER}, protocol = "fastcgi", files = "app"'
+    [error] = workdir.errors(site(mount, f'path = "{inner}", body_max = "1GiB"'))
+
+    assert re.match(f"to use those, {advice}; to confirm", error.hint)
+
+
 def test_a_copy_with_the_methods_of_the_outer_route_resolves_the_error(workdir):
     text = site(f'method = ["POST", "PUT"], {OTHER}', UPLOAD)
     assert "add a copy of this route" in workdir.errors(text)[0].hint
