@@ -114,6 +114,62 @@ def test_rules_that_admit_a_stranger(text: str) -> None:
     assert admitted(text) == EVERYONE
 
 
+def section(tag: str, *lines: str) -> str:
+    return "\n".join([f"<{tag}>", *lines, f"</{tag.split(maxsplit=1)[0]}>\n"])
+
+
+GRANT, DENY, BLOCK = "Require all granted\n", "Require all denied\n", "Require not ip 192.0.2.7\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("Deny from 0.0.0.0/0", NOBODY),
+        ("Deny from ::/0", NOBODY),
+        ("Deny from 0.0.0.0/0.0.0.0\nAllow from 10.0.0.1", SOME),
+        ("Deny from 0.0.0.0/1\nDeny from 128.0.0.0/1", NOBODY),
+        ("Deny from 0.0.0.0/8 10.0.0.0/10 192.0.2.0/255.255.255.0", EVERYONE),
+        (section("RequireAll", GRANT, "Require not ip 0.0.0.0/0"), NOBODY),
+        (section("RequireAll", BLOCK), NOBODY),
+        (section("RequireAll", GRANT, section("RequireAll", BLOCK)), EVERYONE),
+        (section("RequireNone", "Require ip 192.0.2.7"), NOBODY),
+        (section("RequireAll", GRANT, section("RequireNone", GRANT)), NOBODY),
+        (section("RequireAll", GRANT, section("RequireNone", DENY, "Require method POST")), EVERYONE),
+        (section("RequireAll", GRANT, section("RequireNone", section("RequireAny", GRANT))), NOBODY),
+        (section("RequireAll", GRANT, section("RequireNone", section("RequireAll", GRANT, BLOCK))), SOME),
+        (section("RequireAll", LOGIN, section("RequireNone", "Require group temps")), SOME),
+        ("SSLVerifyClient require\n" + GRANT, SOME),
+        (section("Files a.sql", "SSLVerifyClient require"), SOME),
+        ("SSLVerifyClient optional", EVERYONE),
+        (section("IfModule !mod_shib.c", DENY), NOBODY),
+        (section("IfModule mod_shib.c", LOGIN), SOME),
+        (DENY + section("IfModule shib_module", GRANT), NOBODY),
+        (section("IfModule mod_access.c", "Order allow,deny", "Allow from all"), EVERYONE),
+        (section("IfModule !rewrite_module", DENY), EVERYONE),
+        (section("IfModule !mod_php7.c", DENY), EVERYONE),
+        (section("IfDefine !LIVE", LOGIN), SOME),
+        (section("IfDefine STAGING", LOGIN), EVERYONE),
+        (DENY + section("IfDefine OPEN", GRANT), NOBODY),
+    ],
+)
+def test_networks_negations_certificates_and_conditions(text: str, expected: int) -> None:
+    assert admitted(text) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "real", "is_served"),
+    [
+        ("link", "data/old/a.sql", False),
+        ("data/link", "a.css", False),
+        ("link", "a.css", True),
+        ("link", "/data/a.sql", True),
+    ],
+)
+def test_a_symlink_also_has_the_rules_of_its_target(name: str, real: str, is_served: bool) -> None:
+    rules = {"data/": HtaccessRules(DENY.encode())}
+    assert (not reason_for_privacy(Files("/srv"), name, (), rules.get, real)) == is_served
+
+
 def test_only_patterns_with_access_rules_have_a_limit() -> None:
     def sections(suffix: str, rule: str, count: int) -> str:
         return "".join(f"<Files {number}{suffix}>\n{rule}\n</Files>\n" for number in range(count))
@@ -164,6 +220,15 @@ BY_NAME = "<Files *.sql>\nRequire all denied\n</Files>"
         ("Require all denied", "Require all granted", EVERYONE),
         ("Deny from all", "Require all granted", NOBODY),
         (LOGIN, "Allow from all", SOME),
+        (LOGIN, "AuthMerging And\n" + GRANT, SOME),
+        (LOGIN, "AuthMerging Off\n" + GRANT, EVERYONE),
+        (LOGIN, "AuthMerging Or\n" + DENY, SOME),
+        ("", "AuthMerging Or\n" + LOGIN, SOME),
+        (GRANT, "AuthMerging And\n" + section("RequireAll", BLOCK), EVERYONE),
+        (DENY, section("Files a.sql", "AuthMerging And", GRANT), NOBODY),
+        (DENY, section("IfModule mod_shib.c", GRANT), NOBODY),
+        ("SSLVerifyClient require", GRANT + "Satisfy any", SOME),
+        ("SSLVerifyClient require", "SSLVerifyClient none", EVERYONE),
         (LOGIN + "Allow from all\nSatisfy any", "Allow from all", SOME),
         ("Deny from all\nAllow from 10.0.0.1", "Deny from 192.0.2.1", EVERYONE),
     ],
@@ -202,6 +267,10 @@ def test_no_exception_from_above_opens_a_closed_directory(texts: tuple[str, ...]
     ("text", "is_certain"),
     [
         (BOTH_VERSIONS, True),
+        (DENY + section("IfModule mod_fcgid.c", "Options -ExecCGI"), True),
+        (section("IfModule !mod_shib.c", DENY), False),
+        (section("IfDefine !LIVE", DENY), False),
+        ("AuthMerging Or\n" + DENY, False),
         ("<Limit GET POST>\nDeny from all\n</Limit>", True),
         ("Deny from all\n<Files ~ '\\.png$'>\nAllow from all\n</Files>", True),
         ("<LimitExcept POST>\nRequire all denied\n</LimitExcept>", False),

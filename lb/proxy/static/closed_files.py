@@ -66,11 +66,11 @@ class ClosedFiles:
         self.generation = 0
         self.refreshed_at = -inf
 
-    def is_closed(self, name: str, *, is_script: bool = False) -> bool:
-        """Whether a file or a script is private, which is logged. May raise OSError."""
+    def is_closed(self, name: str, real: str, *, is_script: bool = False) -> bool:
+        """Whether a file is private by its name or its real path, which is logged. May raise OSError."""
         now = monotonic()
         roots = () if is_script else self._web_roots(now)  # `ScriptFinder` has considered the layout.
-        reason = reason_for_privacy(self._settings, name, roots, lambda each: self._rules_of(each, now))
+        reason = reason_for_privacy(self._settings, name, roots, lambda each: self._rules_of(each, now), real)
         if reason and self._log_throttle.allow(now):
             directory = self._settings.directory
             log.warning("files: %r in %s is not served, because %s", name, directory, sanitize(reason))

@@ -74,6 +74,19 @@ def test_a_login_closes_files_and_scripts_unless_the_route_repeats_it(shared: Sh
     assert "does not run, because /.htaccess admits only some clients" in reason(site, "staff/")
 
 
+def test_a_symlink_does_not_open_a_closed_directory(shared: Shared, tmp_path: Path) -> None:
+    write(tmp_path, dict.fromkeys(("index.php", "a.css", "data/old/a.css", "data/old/a.php"), "text"))
+    write(tmp_path, {"data/.htaccess": DENY})
+    for name, target in ("old", "data/old"), ("b.css", "data/old/a.css"), ("c.css", "a.css"):
+        (tmp_path / name).symlink_to(target)
+    site = shared(CONFIG.replace("ROOT", str(tmp_path)))
+
+    assert served(site, "old/a.css", "b.css", "c.css") == ["c.css"]
+    assert site.ask("/old/a.php").status == 404
+    for name in ("b.css", "old/a.php"):
+        assert "/data/.htaccess denies it" in reason(site, name)
+
+
 def test_other_sites_do_not_publish_what_the_application_closes(shared: Shared, tmp_path: Path) -> None:
     for top in ("www/shop/media", "docs"):
         write(tmp_path / top, {"a.css": "text", "paid/a.pdf": "text", "paid/.htaccess": DENY})
