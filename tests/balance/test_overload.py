@@ -109,11 +109,25 @@ def test_the_limit_ends_by_itself_and_leaves_nothing_behind(
     assert all(map(is_served, site.finished(since=45)))
     assert [each.levelname for each in caplog.records if "automatic" in each.message] == ["WARNING", "INFO"]
     for upstream in (each.upstream for each in site.proxy.workers):
-        assert (upstream.active, upstream.overload.is_watching, upstream.dispatcher.places._taken) == (
+        assert (upstream.active, upstream.overload.is_examining, upstream.dispatcher.places._taken) == (
             0,
             False,
             {},
         )
+
+
+def test_most_prompt_responses_of_a_watched_upstream_are_not_examined(stack: ExitStack) -> None:
+    proxy = Site(stack, replace(POOL, slots=(50, 50)), workers=1).proxy
+    overload = proxy.workers[0].upstream.overload
+    proxy.send(Request(0, 0.6, "work"))
+    proxy.clock.advance(1)
+    examined = 0
+    for number in range(1000):
+        examined += overload.is_examining
+        proxy.send(Request(1 + number / 1000, 0.001, "work"))
+        proxy.clock.advance(0.001)
+
+    assert 0 < examined < 200
 
 
 def test_a_configured_limit_serves_the_clients_that_are_still_there(stack: ExitStack) -> None:
@@ -121,7 +135,7 @@ def test_a_configured_limit_serves_the_clients_that_are_still_there(stack: ExitS
     site.play(2.5, until=40)
 
     assert site.goodput(20, 35) > 85
-    assert not any(each.upstream.overload.is_watching for each in site.proxy.workers)
+    assert not any(each.upstream.overload.is_examining for each in site.proxy.workers)
 
 
 def test_a_queue_of_patient_clients_keeps_its_order(stack: ExitStack) -> None:

@@ -181,7 +181,7 @@ class Attempts:
     def _pick(self, avoided: Sequence[LiveEndpoint], now: float) -> LiveEndpoint | None:
         """Select an endpoint that is not in `avoided`. Return None if the request must wait or fail."""
         upstream = self._upstream
-        if upstream.overload.is_watching:
+        if upstream.overload.is_examining:
             owner = self._owner
             self._needs_place = upstream.overload.applies_to(owner.kind()) and not owner.is_lasting()
         if upstream.limit and (self._needs_place or not upstream.overload.places):

@@ -3,7 +3,10 @@ Applies the automatic limit of `lb.balance.overload` to one upstream's requests 
 
 Until a response is slow, the upstream is not watched, and a request costs only a few comparisons. During
 the watch, each request that is not exempt has a place from its start until the response headers, so
-downloads and streams occupy none. Every `now` and `started` argument is monotonic time in seconds.
+downloads and streams occupy none. A busy upstream with a few slow responses is always watched, so only
+some of its prompt ones are examined.
+
+Every `now` and `started` argument is monotonic time in seconds.
 """
 
 from __future__ import annotations
@@ -35,6 +38,10 @@ from lb.proxy.worker_state import WorkerState
 log = logging.getLogger(__name__)
 
 SUCCESSION_S: Final = 2.0  # Another worker takes over if the governor has not run for this long.
+# Without a limit, this many prompt responses are examined in each tick, and this many after each slow one.
+PROMPT_PER_TICK: Final = 8
+PROMPT_PER_SLOW: Final = 16
+PROMPT_LEFT_MAX: Final = 1024
 
 
 class _Watch:
@@ -46,6 +53,7 @@ class _Watch:
         self.figures = Figures(self.record.words, self.histogram.words)
         self.kinds = RequestKinds()
         self.governor: Governor | None = None
+        self.prompt_left = 0
         # For each attempt with a place, its endpoint and its start. The oldest is first.
         self.places: dict[object, tuple[LiveEndpoint, float]] = {}
 
@@ -70,13 +78,13 @@ class AutomaticLimit:
     Measures the requests, and finds out the limit. The upstream passes that on to its dispatcher.
 
     Attributes:
-        is_watching: Whether `applies_to` must be asked about each request.
+        is_examining: Whether `applies_to` must be asked about each request.
         threshold_s: Only a response that took longer must be passed to `record`.
         places: The limit for a backend of average weight, or 0 for none.
     """
 
     def __init__(self, load: UpstreamLoad, dispatcher: Dispatcher, worker: WorkerState) -> None:
-        self.is_watching = False
+        self.is_examining = False
         self.threshold_s = SLOW_S
         self.places = 0.0
         self._load = load
@@ -107,7 +115,7 @@ class AutomaticLimit:
 
     def needs_tick(self, now: float) -> bool:
         """Whether any worker watches the upstream."""
-        return self.is_watching or bool(now < self._load.words[WATCHED_UNTIL])
+        return self._watch is not None or bool(now < self._load.words[WATCHED_UNTIL])
 
     # Requests.
 
@@ -149,6 +157,13 @@ class AutomaticLimit:
         watch.kinds.record(kind, started, seconds, backlog_s, is_served=is_served)
         if had_place or (not self.places and seconds > PROMPT_S):
             watch.figures.record_end(started, seconds, is_served=is_served)
+        self._examine(watch, watch.prompt_left + (PROMPT_PER_SLOW if seconds > PROMPT_S else -1))
+
+    def _examine(self, watch: _Watch, prompt_left: int) -> None:
+        """Examine every request until `prompt_left` have had a prompt response, or while there is a limit."""
+        watch.prompt_left = max(0, min(prompt_left, PROMPT_LEFT_MAX))
+        self.is_examining = prompt_left > 0 or self.places > 0
+        self.threshold_s = -inf if self.is_examining else PROMPT_S
 
     def withdraw(self, attempt: object, started: float) -> None:
         """Like `free_place`, for an attempt that says nothing about the latency, and is not recorded."""
@@ -171,6 +186,7 @@ class AutomaticLimit:
         watch.publish(len(self._dispatcher.queue))
         self._govern(watch, now)
         self.places = watch.figures.words[PLACES]
+        self._examine(watch, max(watch.prompt_left, PROMPT_PER_TICK))
         if self.places:
             self._load.words[WATCHED_UNTIL] = now + CALM_S
             self._expire_places(watch, now - watch.figures.words[PLACE_S])
@@ -207,7 +223,6 @@ class AutomaticLimit:
     def _start_watch(self, now: float) -> None:
         if self._watch is None and self.threshold_s != inf:
             self._watch = _Watch(self._load, now)
-            self.is_watching, self.threshold_s = True, -inf
 
     def _end_watch(self) -> None:
         watch = self._watch
@@ -216,4 +231,4 @@ class AutomaticLimit:
                 self.free_place(attempt)
             watch.publish(0)
             self._watch, self.places = None, 0.0
-            self.is_watching, self.threshold_s = False, SLOW_S
+            self.is_examining, self.threshold_s = False, SLOW_S
