@@ -115,8 +115,9 @@ def test_unique_paths_do_not_displace_a_kind_in_use() -> None:
         ((2, 2.1, 2.2), (100, 100, 100), 0),
         ((0.3, 2, 2), (100, 100, 100), 0),
         ((1, 1.5, 2), (100, 150, 200), 0),
+        ((1, 2.5, 1.5), (100, 100, 100), 0),
     ],
-    ids=["backlog", "steady", "jump", "more throughput"],
+    ids=["backlog", "steady", "jump", "more throughput", "falling again"],
 )
 def test_only_a_gradual_rise_at_the_same_throughput_is_a_backlog(
     latencies: tuple[float, ...], responses: tuple[int, ...], rate: float
@@ -204,10 +205,28 @@ def test_no_trial_starts_if_the_backends_hang(before_s: float) -> None:
     assert script.play(60, 5, served=0) is Phase.WATCH
 
 
+def test_no_trial_starts_if_a_few_clients_give_up_during_a_stall() -> None:
+    script = Script()
+    script.pile_up()
+
+    for _ in range(200):
+        script.now += TICK_S
+        script.figures.record_end(script.now - 5, 5, is_served=False)
+        assert script.governor.step(script.now, 200, 0, 2) is None
+
+
+def test_a_backlog_that_has_been_cleared_justifies_no_trial() -> None:
+    script = Script()
+    script.pile_up()
+    script.play(5, 0.3)
+
+    assert script.play(20, 4, served=0) is Phase.WATCH
+
+
 def test_old_evidence_justifies_no_trial() -> None:
     script = Script()
     script.pile_up()
-    script.play(70, 0.3)
+    script.play(70, 0.3, served=9)
 
     assert script.play(20, 4, served=0) is Phase.WATCH
 

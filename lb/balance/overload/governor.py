@@ -51,6 +51,7 @@ HOPELESS: Final = 0.25  # If fewer clients than this are served, the latency is 
 # WATCH
 LATE_S: Final = 1.0  # No trial starts at a lower latency.
 EVIDENCE_S: Final = 60.0  # A growing backlog justifies a trial for this long, or for twice the latency.
+STALLED: Final = 0.6  # The backends have stalled if requests end at this part of their capacity, or less.
 PAUSE_S_MIN: Final = 5.0  # The pause after a failed trial, which doubles with each.
 PAUSE_S_MAX: Final = 300.0
 
@@ -115,6 +116,7 @@ class Governor:
         self._held_at = now
         # WATCH
         self._trend = Trend()
+        self._piled_s = 0.0  # The latency at `PILED_AT`.
         self._paused_until = -inf
         self._pause_s = PAUSE_S_MIN
         # TRIAL
@@ -170,10 +172,15 @@ class Governor:
         self._trend.add(window)
         is_measurable = latency_s > SLOW_S and window.served > HOPELESS * window.ended
         if is_measurable and (rate := self._trend.saturated_rate()):
-            words[PILED_AT], words[CAPACITY] = now, rate
+            words[PILED_AT], words[CAPACITY], self._piled_s = now, rate, latency_s
+        elif window.served >= window.ended and latency_s < PROOF * self._piled_s:  # It has been cleared.
+            words[PILED_AT] = -inf
         has_evidence = now < words[PILED_AT] + max(EVIDENCE_S, 2 * latency_s)
         is_failing = latency_s > LATE_S and recent.given_up >= max(WINDOW_SAMPLES, recent.served)
-        if is_failing and has_evidence and now > self._paused_until:
+        is_recovering = 2 * window.served > window.ended  # After a stall, the recent counts lag behind.
+        # In an overload, requests end at least as fast as the backends answer. In a stall, few end at all.
+        has_stalled = window.ended < STALLED * words[CAPACITY] * window.seconds
+        if is_failing and has_evidence and not (is_recovering or has_stalled) and now > self._paused_until:
             self._start_trial(latency_s)
             return Change.STARTED
         return None

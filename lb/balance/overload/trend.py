@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 WINDOWS_MAX: Final = 512
 RISE: Final = 1.3  # The latency must have risen by this factor.
+FALL: Final = 0.8  # It must not have fallen back to this fraction of its peak.
 JUMP: Final = 3.0  # Windows whose latency was lower by this factor belong to another situation.
 SURGE: Final = 1.15  # Saturated backends cannot raise their throughput by this factor.
 
@@ -38,7 +39,8 @@ class Trend:
     def saturated_rate(self) -> float:
         """Return the responses per second if a backlog has been growing, and otherwise 0."""
         run = self._latest_run()
-        if all(RISE * each.latency_s >= run[-1].latency_s for each in run):
+        latencies = [each.latency_s for each in run]
+        if latencies[-1] <= RISE * min(latencies) or latencies[-1] < FALL * max(latencies):
             return 0.0
         middle = len(run) // 2
         noise = 1.0 / sqrt(1.0 + sum([each.served for each in run], 0.0))
