@@ -45,6 +45,7 @@ from lb.admin.views import (
     upstream_names,
 )
 from lb.cluster.transport.rpc import Replies
+from lb.config.display.portable_dump import dump_portably
 from lb.config.files.error_pages import page_digests
 from lb.config.plugins.known_code import code_digests
 from lb.config.sections.plugin_sections import iter_plugin_entries
@@ -176,9 +177,7 @@ class ReadHandlers:
         """Get the active config."""
         baseline = await self._instance.reload_baseline() if query_flag(request, "baseline") else None
         status, config = self._instance.status(), self._instance.config
-        # `lb config diff` validates the dump, perhaps with another version's schema, which may not know a key
-        # that is not set.
-        dump = partial(config.model_dump_json, exclude_none=baseline is not None)
+        dump = config.model_dump_json if baseline is None else partial(dump_portably, config)
         data: api.ActiveConfig = {
             "generation": status.generation,
             "source": status.source,
