@@ -535,7 +535,8 @@ def test_edit_from_a_stale_table_is_rejected_and_the_table_refreshes(view: View,
 
 
 @pytest.mark.parametrize(
-    ("role", "offered"), [("read", set()), ("write", {"Drain", "Edit", "Add backend", "Split", "Undo"})]
+    ("role", "offered"),
+    [("read", set()), ("write", {"Drain", "Edit", "Add backend", "Split", "Undo", "Take out of service"})],
 )
 def test_only_actions_allowed_for_the_role_are_offered(
     view: View, fake: SampleAdmin, role: str, offered: set[str]

@@ -206,7 +206,7 @@ def test_parser_spawn_failure_is_reported(workdir: ConfigDir, monkeypatch: pytes
     workdir.write(SMALLEST)
     monkeypatch.setattr(sys, "executable", "/no/python")
 
-    with pytest.raises(OperatorError, match="cannot start the config parser process: No such file"):
+    with pytest.raises(OperatorError, match="/no/python, is gone"):
         parse_once()
 
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import Enum
-from typing import Final, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
-from lb.config.source.toml_positions import Path
 from lb.support.fast_dataclass import dataclass
+
+if TYPE_CHECKING:  # Every command imports this module, and few need the TOML parser.
+    from lb.config.source.toml_positions import Path
 
 LISTED_MAX: Final = 10  # Warnings of one kind that are listed.
 
