@@ -108,7 +108,7 @@ class FailoverAttempts(Attempts):
 
     def _enter(self, tier: LiveUpstream, now: float) -> None:
         """Move to a tier, between two attempts. The request stays active in the first, for its budget."""
-        first, previous, wanted = self._first, self._upstream, self._wanted
+        first, previous = self._first, self._upstream
         self.preferred = None
         if tier is not previous:
             if previous is not first:
@@ -119,8 +119,12 @@ class FailoverAttempts(Attempts):
             self._needs_place = False  # Each tier has its own automatic limit.
             self._record.failover = "" if tier is first else tier.name
             self._owner.on_tier_changed(tier)
-        if self.preferred is None and wanted is not None:
-            self.preferred = tier.pick_preferred(wanted.name, self.excluded, self.key, now)
+        self._prefer_wanted(now)
+
+    def _prefer_wanted(self, now: float) -> None:
+        # Within `_enter`, compiled code would insist that `preferred` is still None after the owner's call.
+        if self.preferred is None and self._wanted is not None:
+            self.preferred = self._upstream.pick_preferred(self._wanted.name, self.excluded, self.key, now)
 
     def _begin(self, endpoint: LiveEndpoint, now: float) -> None:
         super()._begin(endpoint, now)
