@@ -117,6 +117,7 @@ class Governor:
         # WATCH
         self._trend = Trend()
         self._piled_s = 0.0  # The latency at `PILED_AT`.
+        self._is_collapsing = False  # In the latest window.
         self._paused_until = -inf
         self._pause_s = PAUSE_S_MIN
         # TRIAL
@@ -180,7 +181,10 @@ class Governor:
         is_recovering = 2 * window.served > window.ended  # After a stall, the recent counts lag behind.
         # In an overload, requests end at least as fast as the backends answer. In a stall, few end at all.
         has_stalled = window.ended < STALLED * words[CAPACITY] * window.seconds
-        if is_failing and has_evidence and not (is_recovering or has_stalled) and now > self._paused_until:
+        is_collapsing = is_failing and not is_recovering and not has_stalled
+        # The end of a short stall can look like that too, but only for one window.
+        was_collapsing, self._is_collapsing = self._is_collapsing, is_collapsing
+        if was_collapsing and is_collapsing and has_evidence and now > self._paused_until:
             self._start_trial(latency_s)
             return Change.STARTED
         return None
