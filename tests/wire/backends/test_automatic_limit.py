@@ -7,7 +7,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from time import monotonic, sleep
+from time import monotonic
 
 import h11
 import pytest
@@ -313,7 +313,8 @@ def test_a_client_that_leaves_has_given_up_even_if_the_cache_still_wants_its_res
         impatient = send(proxy, sockets, "/slow")
         miss = send(proxy, sockets, "/other")
         await_queue(proxy, 1)
-        sleep(1.2 * SLOW_S)  # The client's patience. To close sooner is not to give up.
+        queued_at = monotonic()
+        until(lambda: monotonic() - queued_at > 1.2 * SLOW_S)  # To close sooner is not to give up.
         impatient.close()
 
         assert read_response(miss)[1] == b"ok"
