@@ -340,7 +340,7 @@ def test_backends_are_shown_as_each_member_sees_them(fake: FakeAdmin) -> None:
         {"name": "", "address": "x:1", "weight": 1, "state": "active", "changed": None},
         {"name": "two", "address": "x:2", "weight": 3, "state": "draining", "changed": None},
     ]
-    backends = [each | {"usable": True, "reason": ""} for each in backends]
+    backends = [each | {"usable": True, "reason": "", "endpoints": []} for each in backends]
     members = {
         "a": {"revision": 17, "backends": {"x:1": {"health": "healthy", "usable": True, "in_flight": 2}}},
         "b": {"revision": 16, "backends": {"two": {"health": "unhealthy", "usable": True, "in_flight": 0}}},
