@@ -10,8 +10,6 @@ parser that only a compiled build uses.
     python bench/bytecodes.py --record   # after a change whose cost or gain is intended
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -8,8 +8,6 @@ shapes and limits. The environment variable LOCUST names the locust program; by 
 up in PATH.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

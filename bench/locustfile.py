@@ -18,8 +18,6 @@ Settings come from the environment, because a load shape overrides locust's opti
 Both limits apply to each request type separately. If one is exceeded, the exit status is 1.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -5,8 +5,6 @@ Every error that a person may see derives from `AccordError`. It has a one-line 
 if there is a fix. Retry decisions and error responses depend only on these classes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ Preflight requests never reach the backend. Every response that depends on the O
 Vary, including rejections.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Final

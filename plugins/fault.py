@@ -1,7 +1,5 @@
 """Injects delays and errors into a percentage of requests, to test clients."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from dataclasses import dataclass

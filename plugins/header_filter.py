@@ -4,8 +4,6 @@ Rejects requests by a header, such as crawlers by their User-Agent.
 There is no `allow`, because a client chooses its headers, so they cannot control access.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Final

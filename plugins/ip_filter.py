@@ -8,8 +8,6 @@ list a whole country, `exempt` still admits what may be a trusted proxy's own he
 An allowlist also judges the public clients that an undeclared proxy names; see `lb.http.relayed_clients`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from dataclasses import dataclass
 from functools import cached_property

@@ -5,8 +5,6 @@ The original request never waits for its copy and never fails because of it. A c
 size or concurrency limit is dropped and counted.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, Literal
 

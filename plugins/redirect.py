@@ -1,7 +1,5 @@
 """Redirects requests to another URL or to HTTPS."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Final

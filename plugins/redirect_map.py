@@ -5,8 +5,6 @@ Workers never read the file, which might be half-written: they get the table tha
 `lb.config.files.redirect_tables` has checked.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Generates or accepts the request ID, and returns it to the client."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Rewrites the path or the Host header of a request, and the URLs in its response."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Final

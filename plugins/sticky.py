@@ -9,8 +9,6 @@ client repeats in later requests. The digest is then appended to the session ID,
 before a request is forwarded.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 from base64 import urlsafe_b64encode

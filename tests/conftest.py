@@ -1,7 +1,5 @@
 """Global pytest hooks: async tests, leak detection, and the summary table by area."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -8,8 +8,6 @@ GnuTLS always comes from the system that runs the binding.
 Unknown arguments, such as -fsanitize=address, go to the C compiler. CC and CPPFLAGS apply as usual.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import os

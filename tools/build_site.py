@@ -9,8 +9,6 @@ Zensical's search ranks a match in a title above all others, and has no synonyms
 therefore adds an entry to the search index for each keyword, with the keyword as its title.
 """
 
-from __future__ import annotations
-
 import html
 import json
 import os

@@ -5,8 +5,6 @@ apt runs with a private state, so it needs no root, and the system's sources, pa
 caches do not change. It verifies the packages with the keys in `debian-archive-keyring`.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -5,8 +5,6 @@ The report fails nothing. A hard limit makes authors write densely or split one 
 line only suggests a review: does the item still cover one idea?
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import re

@@ -1,7 +1,5 @@
 """Prints lb/traits/table.py, the copy of the built-in plugins' traits. `make docs` runs this."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

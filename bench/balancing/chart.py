@@ -1,7 +1,5 @@
 """The chart in the README, with one panel for each of a few rows."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from common.proxy_configs import BenchError

@@ -1,7 +1,5 @@
 """The config of each proxy in the balancing benchmark."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """A model of a backend, the ideal balancer, and the figures of a run. It works with any clock."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections import Counter, defaultdict, deque

@@ -7,8 +7,6 @@ bench/README.md describes the method. The exit status is 1 if Accord misses a ta
 because the machine was too busy. The first row that does not pass decides.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import sys

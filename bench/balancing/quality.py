@@ -6,8 +6,6 @@ Measure how well Accord, nginx and HAProxy balance: the latency and the failures
 bench/README.md describes the method. The exit status is 1 if a target is missed or a run is invalid.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterator, Sequence

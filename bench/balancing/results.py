@@ -1,7 +1,5 @@
 """The saved results of the balancing benchmark, and their table."""
 
-from __future__ import annotations
-
 import json
 import statistics
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The rows of the balancing benchmark: their backends, faults and requests. Times are in seconds."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterator

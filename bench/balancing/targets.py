@@ -1,7 +1,5 @@
 """What Accord must achieve in the balancing benchmark."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Starts the proxies and the real servers, and measures several runs at once."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """The clients and the modelled backends of the balancing benchmark, on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

@@ -10,8 +10,6 @@ the duration that the request names, plus a millisecond if the request has cross
 The exit status is 1 if a target is missed, and 2 if the machine was too busy for a verdict on the latency.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

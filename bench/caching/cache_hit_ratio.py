@@ -9,8 +9,6 @@ among a worker's private copies, so that phase shows the cost of a hit in shared
     python bench/caching/cache_hit_ratio.py --lb out/compiled/venv/bin/lb --lb /path/to/older/lb --workers 1,4
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import random

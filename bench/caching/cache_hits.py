@@ -7,8 +7,6 @@ The setup and the metric are those of `compare.py`: CPU time of all processes pe
     python bench/caching/cache_hits.py --size 1k,64k --lb out/compiled/venv/bin/lb
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import sys

@@ -8,8 +8,6 @@ Run the public suite http-tests/cache-tests against a cache and count the passes
 Needs node, npm and git. The suite is downloaded; it is not part of this repository.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

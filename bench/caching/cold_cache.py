@@ -8,8 +8,6 @@ every byte, or every frame. The exit status is 1 if a row misses its target.
     python bench/caching/cold_cache.py first-play
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

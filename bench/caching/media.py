@@ -8,8 +8,6 @@ TLS and HTTP/1.1, and compares every body. The exit status is 1 if a row misses 
     python bench/caching/media.py video-seek --rounds 21
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

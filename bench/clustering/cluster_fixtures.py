@@ -4,8 +4,6 @@ Start, query, kill and stop three-member clusters of Accord and etcd for benchma
 Both use their default settings and real disk syncs.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

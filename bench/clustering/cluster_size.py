@@ -9,8 +9,6 @@ namespace, so no other program should be using the network.
     .venv/bin/python bench/clustering/cluster_size.py
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import sys

@@ -14,8 +14,6 @@ bench/README.md explains how to read the table.
 All traffic uses free loopback ports, and every process that was started is stopped by its pid.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

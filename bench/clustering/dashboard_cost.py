@@ -8,8 +8,6 @@ one. The goal is at most 2% of a core with seven members and 500 backends.
     .venv/bin/python bench/clustering/dashboard_cost.py
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

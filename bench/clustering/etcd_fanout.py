@@ -7,8 +7,6 @@ processes, and one of them writes at a steady rate. The store's figures come fro
     python bench/clustering/etcd_fanout.py --replicas 100 --rate 20 --seconds 10
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing

@@ -3,8 +3,6 @@ Controller memory after many writes of the maximum size. One of the measures of
 `cluster_vs_etcd.py`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import secrets

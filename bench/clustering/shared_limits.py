@@ -6,8 +6,6 @@ Measure the accuracy and the cost of a rate limit that the members of a cluster 
 The row `request` compares builds, so it needs `--also`. The exit status is 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

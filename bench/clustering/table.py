@@ -1,7 +1,5 @@
 """A table that compares the measurements of several clusters."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ Three members and a client run in network namespaces, so the script needs root. 
 target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import signal

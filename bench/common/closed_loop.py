@@ -7,8 +7,6 @@ number of requests that it finds ready together varies.
     python bench/common/closed_loop.py PORT messages|events SECONDS
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

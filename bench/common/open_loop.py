@@ -9,8 +9,6 @@ its latency counts from its scheduled time.
     python bench/common/open_loop.py PORT REQUESTS_A_SECOND SECONDS
 """
 
-from __future__ import annotations
-
 import collections
 import json
 import random

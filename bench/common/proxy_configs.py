@@ -5,8 +5,6 @@ All of them use one worker or thread, an access log file, keep-alive connections
 the X-Forwarded headers, and timeouts.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -4,8 +4,6 @@ A minimal, low-overhead HTTP/1.1 client: one connection, one request at a time.
 It supports only what the measured servers send. A body must have a Content-Length or be chunked.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import cast

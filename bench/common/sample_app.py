@@ -18,8 +18,6 @@ WordPress follow their manuals.
 | `/websocket` | an echo of each message |
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -8,8 +8,6 @@ pause is the most CPU time that a sole worker spends between two responses while
 request comes from another client. The exit status is 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

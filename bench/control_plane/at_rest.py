@@ -8,8 +8,6 @@ the files that they share count equally for each of them. Memory is the proporti
     python bench/control_plane/at_rest.py --lb old/bin/lb --lb out/compiled/venv/bin/lb
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import re

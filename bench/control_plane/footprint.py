@@ -9,8 +9,6 @@ processes, including those that have exited. Memory is what the instance would u
 the machine: a page of a file counts once and in full, however many other programs map it.
 """
 
-from __future__ import annotations
-
 import argparse
 import array
 import mmap

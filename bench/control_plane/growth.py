@@ -7,8 +7,6 @@ Measure how Accord's cost grows with its backends, sites, routes and workers.
 The fixtures are those of `proxying/features.py`. bench/README.md explains the rows.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

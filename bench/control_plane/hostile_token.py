@@ -9,8 +9,6 @@ health checks, a database's failover by DNS, and another token's renewals.
     python bench/control_plane/hostile_token.py --lb old/bin/lb --lb out/compiled/venv/bin/lb
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -9,8 +9,6 @@ reads nothing about a name before its first handshake, so it is measured without
 All times are the CPU time of all of a server's processes.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import os

@@ -10,8 +10,6 @@ request or handshake, which is an upper limit for one blocking step. The wait is
 time on the clock, which also depends on other load.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -9,8 +9,6 @@ machine can distort either run.
     python bench/control_plane/reload_latency.py [--rounds 3] [--seconds 20]
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

@@ -9,8 +9,6 @@ request. It shows how long the event loop, and with it leases and the cluster, w
 have TCP health checks, and all lead to one loopback socket.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

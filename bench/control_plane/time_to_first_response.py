@@ -10,8 +10,6 @@ own release file is local, so its download is not timed.
     python bench/control_plane/time_to_first_response.py --only caddy,uvx --wheel out/compiled/*.whl
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import http.client

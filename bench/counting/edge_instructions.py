@@ -9,8 +9,6 @@ The rows have the clients, backends and config of `edge.py`. Valgrind counts as 
         /other/bench/counting/one_worker.py
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import sys

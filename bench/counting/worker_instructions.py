@@ -11,8 +11,6 @@ not the kernel. Machine load has little effect on the counts.
         /other/bench/counting/one_worker.py
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

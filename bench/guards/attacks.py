@@ -7,8 +7,6 @@ Measure the latency of an ordinary client while slow clients or HTTP/2 floods at
 It attacks only the instances that it starts, and needs slowhttptest. bench/README.md explains the rows.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import socket

@@ -1,7 +1,5 @@
 """Generates and mutates requests that have many readings, within the listener's default limits."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from random import Random

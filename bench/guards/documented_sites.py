@@ -1,7 +1,5 @@
 """Turns the documentation's examples of sites with rules into sites that can run side by side."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator

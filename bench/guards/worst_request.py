@@ -7,8 +7,6 @@ and mutates them. It fails if a request takes more than 5 ms, or if the flood ke
     python bench/guards/worst_request.py --lb out/compiled/venv/bin/lb
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import shlex

@@ -12,8 +12,6 @@ the previous ones on a connection are only compared, so they need no validation.
 to add no more than `TARGET_US` to its cost.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

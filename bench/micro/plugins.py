@@ -10,8 +10,6 @@ Batches alternate between a route without plugins and a route with two plugins t
 The target is an overhead of at most `TARGET_US` for each of the two kinds of hook.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -8,8 +8,6 @@ a busy leader. Without batching, each proposal costs a full round of messages.
     python bench/micro/raft.py [--seconds 1] [--bytes 256]
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import statistics

@@ -9,8 +9,6 @@ waits until both proxies use it, and then stops the oldest one.
     python bench/platforms/containers.py [--replaced 50] [--app gunicorn] [--engine docker]   # as root
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

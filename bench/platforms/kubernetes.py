@@ -9,8 +9,6 @@ Deployment: when a new pod is ready, an old one terminates, and packets to its a
     python bench/platforms/kubernetes.py [--replaced 50] [--pre-stop 0] [--bin out/kubernetes/bin]   # as root
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -10,8 +10,6 @@ script's clients follow the EndpointSlices as kube-proxy would.
     python bench/platforms/kubernetes_manifest.py [--bin out/kubernetes/bin] [--without-volumes]   # as root
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import base64

@@ -8,8 +8,6 @@ requests than nginx does, with or without upstream keep-alive.
     python bench/proxying/app_servers.py [--seconds 60] [--seed 7] [--only gunicorn]
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import os

@@ -1,7 +1,5 @@
 """Bar chart of CPU time per request, with one group per case and one bar per proxy."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 BAR, GAP, LEFT, WIDTH = 18, 22, 150, 420

@@ -20,8 +20,6 @@ read the table.
 All traffic uses free loopback ports, and every process that was started is stopped by its pid.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import http.client

@@ -7,8 +7,6 @@ Compare Accord with nginx and HAProxy on one feature at a time: fixed responses,
 The fixtures are those of `edge.py`, and the clients use TLS and HTTP/1.1. bench/README.md explains the rows.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

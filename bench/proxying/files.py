@@ -9,8 +9,6 @@ and headers. nginx uses `sendfile`, `open_file_cache` and `gzip_static`.
     python bench/proxying/files.py --visits first,large --rounds 9
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gzip

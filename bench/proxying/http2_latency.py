@@ -8,8 +8,6 @@ has no such windows, to reach its backend.
     python bench/proxying/http2_latency.py [--ms 20 100] [--rounds 5] [--lb .venv/bin/lb]
 """
 
-from __future__ import annotations
-
 import argparse
 import queue
 import signal

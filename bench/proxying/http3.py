@@ -9,8 +9,6 @@ Both use one core, write an access log, and take turns in each round. nginx and 
 `make compiled` builds Accord, and `packaging/install_packages.sh bench` installs Caddy.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -7,8 +7,6 @@ Compare Accord with nginx and HAProxy with many workers, many health checks and 
 The fixtures are those of `edge.py`, but the clients use plain HTTP/1.1. bench/README.md explains the rows.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

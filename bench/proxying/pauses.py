@@ -6,8 +6,6 @@ Measure the longest time in which a worker serves nobody, while clients or backe
 It needs a C compiler. The proxies are those of `large_machines.py`. bench/README.md explains the rows.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import shlex

@@ -8,8 +8,6 @@ private namespaces. Neither server keeps its FastCGI connections, which is also 
     python bench/proxying/php.py --rows small --rounds 9
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

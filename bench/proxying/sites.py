@@ -7,8 +7,6 @@ Compare Accord with nginx and HAProxy on a site with many files, and on compress
 The setup is that of `edge.py`, but the client is h2load. bench/README.md explains the rows.
 """
 
-from __future__ import annotations
-
 import argparse
 import operator
 import os

@@ -6,8 +6,6 @@ gunicorn with a single sync worker runs behind nginx, behind Accord, and behind 
 clients send small requests in sequence. The script prints their longest wait.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import subprocess

@@ -9,8 +9,6 @@ Each proxy has one worker on the first core, and the client and the backends sha
 All traffic uses loopback. bench/README.md explains the rows.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

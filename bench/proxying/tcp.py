@@ -8,8 +8,6 @@ wrk and nginx provide the traffic from another core; the proxies see only bytes.
     python bench/proxying/tcp.py --lb out/compiled/venv/bin/lb [--also old=/other/bin/lb]
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import re

@@ -7,8 +7,6 @@ Compare Accord with nginx and HAProxy on everyday sites: behind a CDN, with a lo
 The setup and the client are those of `edge.py`. bench/README.md explains the rows.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import itertools

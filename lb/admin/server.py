@@ -9,8 +9,6 @@ The admin API deliberately shares no HTTP code with `proxy/`: it favours complet
 data path must be small and fast.
 """
 
-from __future__ import annotations
-
 import socket
 from typing import Any, Final
 

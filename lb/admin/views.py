@@ -1,7 +1,5 @@
 """The lookups and JSON representations that several endpoints share."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
@@ -39,7 +37,7 @@ class BackendViews:
     """One member's view of the backends, by upstream and key, at the revision that its workers use."""
 
     revision: int
-    upstreams: dict[str, dict[str, api.registry.BackendView]]
+    upstreams: "dict[str, dict[str, api.registry.BackendView]]"  # noqa: UP037
 
 
 async def linearize_read(instance: ControllerApi) -> None:

@@ -1,7 +1,5 @@
 """The list of active alarms, with their start times. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Finds the problems of upstreams and their backends."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from time import monotonic
 

@@ -1,7 +1,5 @@
 """Feeds the counters into `streaks`, to find the backends that keep failing or stay slow."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Container, Iterator, Mapping
 from statistics import median_low

@@ -1,7 +1,5 @@
 """Finds the problems that the cluster status reveals. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Orders alarms so that a limit cannot let one upstream's backends hide other problems. It does no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 

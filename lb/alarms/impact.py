@@ -5,8 +5,6 @@ A member that reports no problem may merely lack requests, so both answers need 
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final, Literal
 

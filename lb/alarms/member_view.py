@@ -6,8 +6,6 @@ clients. It looks the same to the last survivor, which must still report an outa
 reach the webhook, so a member without contact first reports that, and the rest once that has worked.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ A message consists of the catalogue's sentences, names that the operator chose, 
 text is left out, because it can quote a config file, a backend's response or a client's address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from html import escape
 from typing import Final, TypedDict

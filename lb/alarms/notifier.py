@@ -10,8 +10,6 @@ After a change of leader or a stall, two members can briefly both be senders. A 
 message while the replies to its poll show that another is delivering one, or takes precedence.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable, Mapping

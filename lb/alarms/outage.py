@@ -6,8 +6,6 @@ succeeds again, or more pages work than fail. Enough evidence over enough time i
 docs/reference/alarms.md describes the rules for operators. All times are monotonic seconds.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator, Sequence

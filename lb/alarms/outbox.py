@@ -6,8 +6,6 @@ outboxes, so that any of them can continue where another has stopped. They do no
 this, because notifications matter most when it has no quorum or no disk space.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import replace

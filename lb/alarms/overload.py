@@ -5,8 +5,6 @@ Overloaded backends respond later and later until the clients give up, whereas h
 An overload therefore starts only with late responses, but timeouts alone continue it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from math import exp, inf

@@ -1,7 +1,5 @@
 """Remembers which requests to an upstream have succeeded, in a fixed amount of memory. It does no I/O."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from math import inf
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Combines the alarms of an instance with their notifications."""
 
-from __future__ import annotations
-
 from lb.admin.controller_api import ControllerApi
 from lb.admin.peers.cluster_figures import ClusterFigures
 from lb.alarms.monitor import AlarmMonitor

@@ -4,8 +4,6 @@ Lowers the severity of the problems that no client suffers from, so that real ou
 This module does no I/O. Notifications make the same distinctions, from the members' replies (`impact`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 
 from lb.alarms.active import Finding

@@ -5,8 +5,6 @@ A time window cannot do this: the balancer avoids a bad backend, so the window s
 responses, and the problem seems to come and go. A streak has no window, and only good responses end it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Reads the facts about an upstream that decide whether a message is sent, and how urgent it is."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

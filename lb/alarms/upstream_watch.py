@@ -1,7 +1,5 @@
 """Finds the upstreams that are down or overloaded, and describes the effect and the cause. It does no I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Posts a message to the webhook. No result or exception contains any part of the URL."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

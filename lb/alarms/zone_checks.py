@@ -1,7 +1,5 @@
 """Recognises the loss of a whole zone, which the alarms about its members and backends only imply."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple

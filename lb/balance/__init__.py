@@ -42,8 +42,6 @@ A state that needs a success must not prevent it, so an avoided endpoint still g
 deploys, backups, affinity and `primary` are the operator's decisions, and have their own rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final

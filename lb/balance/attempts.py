@@ -13,8 +13,6 @@ ignores some kinds of `Affinity`:
 A deploy counts pinned connections, because it would otherwise see only the 401 responses of each login.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Final
 

@@ -4,8 +4,6 @@
 The workers share the turn and the load (`lb.balance.load`). Decision 127 explains each rule.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Container, Sequence
 from itertools import accumulate

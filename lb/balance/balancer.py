@@ -1,7 +1,5 @@
 """The `Balancer` base class, and helpers that several algorithms share."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol

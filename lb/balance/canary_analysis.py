@@ -7,8 +7,6 @@ therefore has one vote, whatever its volume, so that one bad client cannot fail 
 If there are too few groups for statistics, each is compared with its own results on the old version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import field
 from enum import StrEnum

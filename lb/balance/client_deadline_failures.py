@@ -7,8 +7,6 @@ a backend that hangs fails in the same way. So such a failure counts only if ano
 just served the same path within a deadline that was no longer.
 """
 
-from __future__ import annotations
-
 from typing import Final
 from zlib import crc32
 

@@ -13,8 +13,6 @@ With a load bound, a key overflows from a candidate that has too many requests i
 Thorup and Zadimoghaddam, "Consistent Hashing with Bounded Loads", 2016).
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Mapping, Sequence
 from hashlib import shake_128
 from math import inf

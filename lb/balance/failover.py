@@ -1,7 +1,5 @@
 """Decides whether an upstream with `failover` keeps its traffic, for the workers and for `lb explain`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -6,8 +6,6 @@ penalises a backend for something that the client or the proxy did. `classify_st
 HTTP/2 stream reset to an outcome.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Final
 

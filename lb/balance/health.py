@@ -5,8 +5,6 @@ This module does no I/O. `lb.health.prober` runs the checks, and workers balance
 the eligible endpoints.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Final, Protocol, TypedDict
 

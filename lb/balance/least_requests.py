@@ -7,8 +7,6 @@ weights, the least loaded candidates always take turns. With unequal weights, th
 correct at any load. In a larger pool, `COMPARED_MAX` candidates are compared.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from heapq import heapify, heappop, heappush, heapreplace
 from typing import TYPE_CHECKING, ClassVar, Final

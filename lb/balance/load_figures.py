@@ -6,8 +6,6 @@ so a race can lose one sample. Times are monotonic, in seconds. A "log duration"
 of a duration in seconds plus `FLOOR_S`, so a difference between two of them is a ratio.
 """
 
-from __future__ import annotations
-
 from math import exp
 from typing import Final
 

@@ -10,8 +10,6 @@ Ejection by success rate or latency is not implemented. Both need many requests 
 and with that much traffic the latency-aware balancers achieve the same without a hard threshold.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import field
 from typing import TYPE_CHECKING, Final

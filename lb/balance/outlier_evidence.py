@@ -16,8 +16,6 @@ no client can influence: a probe or, if that shows nothing, `RandomChecks`.
 The workers use no lock, so a race can lose one count. Times are monotonic, in seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import ceil, log
 from typing import TYPE_CHECKING, Final

@@ -10,8 +10,6 @@ that is fast, its latency is reset. Otherwise the time until the next probe doub
 streams is never idle, so after the longest of those times, only the in-flight requests are compared.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import exp
 from typing import TYPE_CHECKING, ClassVar, Final

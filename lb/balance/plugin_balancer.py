@@ -1,7 +1,5 @@
 """Wraps a plugin's load balancing algorithm, and falls back to round robin if it misbehaves."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, Any, cast

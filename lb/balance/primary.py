@@ -6,8 +6,6 @@ what one instance does with the result. Endpoints are identified by their addres
 Times are monotonic seconds. See docs/guides/databases.md.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import field

@@ -8,8 +8,6 @@ be served.
 The workers share the counts in the upstream's load record. Every `now` is monotonic time in seconds.
 """
 
-from __future__ import annotations
-
 from math import exp
 from typing import Final
 

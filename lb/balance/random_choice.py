@@ -1,7 +1,5 @@
 """`random`: selects a candidate by an independent weighted draw for each request."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, Final

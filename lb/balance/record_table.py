@@ -11,8 +11,6 @@ places for one name, `RecordLease.renew` notices it, and moves one of them.
 Every `now` argument is monotonic time in seconds, which is the same in all processes.
 """
 
-from __future__ import annotations
-
 import logging
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final

@@ -7,8 +7,6 @@ full may be. Once a response has started, no request may be. A response timeout 
 on request, because the work may still be running and a second copy would slow it down further.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum
 from typing import Final

@@ -6,8 +6,6 @@ a large pool, so its candidates are grouped into classes of equal weight. A heap
 classes, and plain round robin is used within each class.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from heapq import heapify, heapreplace
 from math import gcd

@@ -9,8 +9,6 @@ because the others could not carry the load.
 Slow start does not apply to `hash`, where each step would move keys between backends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

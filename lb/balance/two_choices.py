@@ -10,8 +10,6 @@ request to both sides gives it none. The rule used here gives it 9%.
 If the backends are idle, the first draw decides, so the weights also hold at low load.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING

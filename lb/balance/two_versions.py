@@ -1,7 +1,5 @@
 """The balancer of an upstream during a deploy, and the key that tells it a client's group."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, Final
 

@@ -6,8 +6,6 @@ one of two ordinary `Auto` balancers: that of the local endpoints, or that of al
 docs/reference/algorithms.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from math import inf, sqrt
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """The Retry-After of a plugin whose external service is failing."""
 
-from __future__ import annotations
-
 from lb.http.retry_after import outage_start, retry_after_s
 from lb.plugin.api import Context
 

@@ -6,8 +6,6 @@ the account key. Every member therefore derives the same key, and no key has to 
 Thumbprints are public, so the derivation uses scrypt to make guessing the secret expensive.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

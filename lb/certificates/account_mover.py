@@ -5,8 +5,6 @@ The next order may be two months away, and by then the old secret is gone. Each 
 the key of its first secret, so the last member that swaps the secrets leaves it with the right key.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

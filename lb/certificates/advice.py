@@ -1,7 +1,5 @@
 """Keeps the CA's advice on when to renew the config file's ACME certificates (ARI, RFC 9773)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

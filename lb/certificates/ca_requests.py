@@ -1,7 +1,5 @@
 """The requests to the CA that the config file's names and runtime host names have in common."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

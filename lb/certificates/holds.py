@@ -8,8 +8,6 @@ state of the CA. Members share their holds, since they have one account and the 
 Holds are not in the registry, because orders must also work without a quorum.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Shares the config file's ACME certificates, and the CA's refusals, between the members of a cluster."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from dataclasses import replace

@@ -11,8 +11,6 @@ workers serve HTTP-01 challenges, and `store` loads the files that `managed` wri
 queries the other members, and `advice` asks the CA when to renew.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

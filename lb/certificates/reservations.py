@@ -6,8 +6,6 @@ stateless mode, the CA never sees Accord's response. The first attempt is not re
 that starts together with Accord places its own order at the same time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

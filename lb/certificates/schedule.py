@@ -1,7 +1,5 @@
 """Decides when a certificate is due for renewal, from its lifetime and from the CA's advice (ARI)."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final, Protocol
 from zlib import crc32

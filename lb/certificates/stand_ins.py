@@ -7,8 +7,6 @@ CA's URL, so an order is due at once. Runtime names can be added later, and thou
 so workers look up their stand-ins in a separate directory. The functions block.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

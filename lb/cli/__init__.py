@@ -5,8 +5,6 @@ The `lb` command-line interface.
 the imports of `lb check`. Commands call the admin API through `admin_client` and print through `output`.
 """
 
-from __future__ import annotations
-
 import fcntl
 import gc
 import os

@@ -1,7 +1,5 @@
 """Entry point for `python -m lb.cli`, which is equivalent to the `lb` script."""
 
-from __future__ import annotations
-
 from lb.cli import main
 
 main()

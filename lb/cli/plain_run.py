@@ -4,8 +4,6 @@ Starts an instance from a config file without click, which would stay in the mem
 This covers the ways in which a service or an upgrade calls `lb run`. All others go to `instance.run`.
 """
 
-from __future__ import annotations
-
 import sys
 
 from lb import supervisor

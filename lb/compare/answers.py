@@ -1,7 +1,5 @@
 """The parts of a response that are compared, without what only the addresses of the trial cause."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from enum import StrEnum
 from typing import NamedTuple

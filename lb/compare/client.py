@@ -1,7 +1,5 @@
 """Sends the requests of a comparison to one proxy, and to no other address."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time

@@ -1,7 +1,5 @@
 """Groups the differences of a comparison, and describes them as text and as JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from os.path import commonprefix
 from typing import Final, NamedTuple

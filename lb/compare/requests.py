@@ -1,7 +1,5 @@
 """Reads the requests of a comparison from the lines of access logs and URL lists."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

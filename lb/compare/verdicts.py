@@ -5,8 +5,6 @@ Many pages change by themselves. So if the first answers differ, both proxies ar
 what varies between one proxy's own answers does not count.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Lists the checks of a config, by the stage at which they run. Warnings are shown in this order."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Loads a config on a machine that lacks its secrets, such as a CI runner, to comp
 Whatever cannot be read here is taken from the running config, so that it does not appear as a difference.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterator, Mapping
 from fnmatch import fnmatchcase

@@ -5,8 +5,6 @@ The process first imports only the config parsing code and forks the parser proc
 reads the config file while this process imports the rest of the controller.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Runs one `Controller` after another for the lifetime of the controller process."""
 
-from __future__ import annotations
-
 import logging
 import os
 

@@ -1,7 +1,5 @@
 """Persists the last resolved addresses of backend hostnames, in case DNS is down at startup."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping

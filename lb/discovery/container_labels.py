@@ -5,8 +5,6 @@ Each *label set* describes one backend. The labels `lb.KEY` form the default set
 `lb.NAME.KEY` form the set `NAME`, so that a container can serve several upstreams on different ports.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import replace

@@ -5,8 +5,6 @@ A container engine can give a stopped container's address to the next container 
 records have a TTL of ten minutes, and Podman's of up to a day.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from ipaddress import ip_address
 from typing import Final

@@ -6,8 +6,6 @@ which Podman also implements: events (`GET /events`), summaries (`GET /container
 (`GET /containers/ID/json`). `lb.cli.traffic.docker` performs the I/O.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 from collections.abc import Collection, Iterable, Mapping

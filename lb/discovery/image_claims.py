@@ -6,8 +6,6 @@ built from another application's, can therefore name an upstream or a host that 
 A label is the operator's own if the image lacks it or has another value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Translates a machine or a zone into the networks that the registry stores for it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from ipaddress import IPv4Address, ip_network
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@ is an edit, and the version of the cluster's list that this instance last loaded
 is applied or skipped. `EditState` names the states in between.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
 from enum import Enum, auto

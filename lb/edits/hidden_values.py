@@ -5,8 +5,6 @@ The admin API shows a secret value of a header, a cookie or a query parameter as
 has its real values, and a running route is assumed to have those of its successor in that file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final
 

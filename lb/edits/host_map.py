@@ -6,8 +6,6 @@ path prefix, so that two configs can be compared. It follows the order of `lb.ht
 that a regular expression or a set of conditions matches only itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Predicts what a reload of a file would do, from data that any `read` token can get (`lb config diff`)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import inf
 

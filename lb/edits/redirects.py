@@ -1,7 +1,5 @@
 """Recognises the routes that only redirect, from their plugin entries, which a dumped config has too."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

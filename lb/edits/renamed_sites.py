@@ -5,8 +5,6 @@ A reload refuses such a rename, but a start must not fail because of a command. 
 copy of the mode. The copy's note names the old site, which lets either name end the mode on any member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 
 from lb.config.sections.schema import Config

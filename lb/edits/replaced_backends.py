@@ -8,8 +8,6 @@ A reload removes the backends. A rollout only drains them for as long as it can 
 rollback needs no controller that remembers them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

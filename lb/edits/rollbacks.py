@@ -5,8 +5,6 @@ A list has no states, so on its own it would return a drained backend as an acti
 the deployed backends that the reload has replaced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from lb.edits.replaced_backends import find_replaced_backends, is_regular

@@ -5,8 +5,6 @@ State belongs to the name of its upstream, site or route, and a new name gets no
 judged by its effect on requests. `docs/reference/changes.md` has the rule for operators.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from functools import cache
 from itertools import product

@@ -4,8 +4,6 @@ Encodes and decodes the records of a FastCGI responder's connection (FastCGI Spe
 Each connection carries one request, so the request ID is always 1.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.errors import BackendError, ClientError

@@ -1,7 +1,5 @@
 """Converts the output of a FastCGI application, which is a CGI response (RFC 3875 6), to HTTP."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Final
 

@@ -12,8 +12,6 @@ If the directory is a whole project (see `project_layout`), only the scripts in 
 A route without `files` cannot see the directory, so it applies only rules 1 and 4, to the name alone.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from enum import Enum

@@ -1,7 +1,5 @@
 """Builds the variables that describe a request to a FastCGI application (RFC 3875 4.1)."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Detection of changes to a file from its `stat` fields, without reading it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Reads the `.htaccess` file of a served directory. This may block."""
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import Final

@@ -1,7 +1,5 @@
 """Reads the mounts of this process, in the format of proc_pid_mountinfo(5)."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Detects changes to many files with inotify(7), at a cost that does not depend on their number."""
 
-from __future__ import annotations
-
 import errno
 import os
 import select

@@ -5,8 +5,6 @@ It uses a non-blocking socket directly. A probe exchanges a few hundred bytes, s
 transport for it would cost more than the probe itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Active health checks over FastCGI. A check's path names its script, which need not be a file."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Active health checks over HTTP/1.1. Responses are read with the proxy's parser and its limits."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

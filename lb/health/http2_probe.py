@@ -1,7 +1,5 @@
 """Active health checks over HTTP/2: a plain request, or the gRPC health checking protocol."""
 
-from __future__ import annotations
-
 from dataclasses import field
 from typing import Final
 

@@ -5,8 +5,6 @@ Each probe makes a new connection, because a pooled connection does not show whe
 accepts new ones. Redirects are not followed, since their target is not this endpoint.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

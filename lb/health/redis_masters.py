@@ -6,8 +6,6 @@ and a restarted server takes the role that its config file gives it. Having repl
 because they restart with old config files too. So the evidence is the order in which the roles changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

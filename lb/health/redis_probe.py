@@ -1,7 +1,5 @@
 """The "redis" health check, which asks a Redis or Valkey server whether it is the master."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Final

@@ -10,8 +10,6 @@ Time that the backend loses on the same overloaded machine is not compensated fo
 setting covers that.
 """
 
-from __future__ import annotations
-
 import asyncio
 from types import TracebackType
 from typing import Final, Self

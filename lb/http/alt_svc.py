@@ -1,7 +1,5 @@
 """The Alt-Svc header, which tells clients that a listener also serves HTTP/3 (RFC 7838)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.http.message import ResponseHead

@@ -4,8 +4,6 @@ Describes the client of a request: its address, its scheme and its certificate.
 The client is the connection's peer, unless trusted proxies report another one (see `proxy_trust`).
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from typing import Final

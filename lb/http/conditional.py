@@ -9,8 +9,6 @@ Backends evaluate the preconditions of forwarded requests. Many of them ignore I
 `if_range_mismatch` checks their 206 responses.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import islice
 from typing import Final

@@ -1,7 +1,5 @@
 """Custom error pages, which replace the plain-text body of a response that the proxy generates."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.http.local_reply import REASONS

@@ -6,8 +6,6 @@ hundreds of ordinary bytes. So these functions either limit the number of items 
 one by one, or leave the search to the regular expression engine.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from functools import lru_cache

@@ -4,8 +4,6 @@ A mutable view of a message's headers, for plugins.
 The changes that apply to every message are in `forwarding`, which is on the hot path.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final

@@ -6,8 +6,6 @@ An error response has a `Proxy-Status` header (RFC 9209) with the registered err
 limit was reached.
 """
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from typing import Final
 

@@ -6,8 +6,6 @@ with those of well-known APIs. Bodies are never inspected. The checks run only f
 for cache misses, so they add no cost to other requests.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Final

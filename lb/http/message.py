@@ -5,8 +5,6 @@ Request and response heads (the start line and the header section), for every HT
 in HTTP/1.1 syntax, so that forwarding them to an HTTP/1.1 backend needs no serialisation.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sized
 from typing import TYPE_CHECKING, Final

@@ -8,8 +8,6 @@ habits, so a match means only that some backend could read the two names as the 
 Clients choose the names, so the work is linear in their length, and no Python code runs per name.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from itertools import compress

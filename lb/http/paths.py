@@ -11,8 +11,6 @@ path only if each reading has the same `..` segments, and they remove the same t
 of the normal form then equals that reading of the received path with its dot segments resolved.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from functools import lru_cache

@@ -5,8 +5,6 @@ A `Reply` is immutable, and is looked up by its identity. Whoever sends the same
 clients should therefore create it once. Every form is stored with the other inputs that it depends on.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.http.error_pages import render_error_page, shows_request_id

@@ -7,8 +7,6 @@ address and scheme, and about the headers that the listener names.
 If it reports no address, the client is unknown: its own address is often in a network that has access.
 """
 
-from __future__ import annotations
-
 import re
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final

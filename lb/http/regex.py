@@ -4,8 +4,6 @@ Runs the regular expressions of the config with RE2, whose time is linear in the
 `regex_syntax` describes the syntax. Each search is charged to the request's `work_budget`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from importlib import import_module

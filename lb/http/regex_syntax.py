@@ -13,8 +13,6 @@ A rule must not silently become weaker, so each such construct is either rejecte
 | A final `(?!text)` | Unsupported | The list of all other continuations |
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

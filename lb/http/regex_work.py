@@ -6,8 +6,6 @@ than RE2 can cache, which makes the search a hundred times slower. `/[^/]{30}` h
 the character that starts a partial match also ends the previous one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

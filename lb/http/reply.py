@@ -4,8 +4,6 @@ The description of a response that Accord generates itself. `local_reply` serial
 This module is not compiled, so that plugins can copy, extend and encode a `Reply` in every build.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Groups requests that probably cost their backend about the same. This module does no I/O."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -6,8 +6,6 @@ request at once or never without it. The value therefore grows with the outage, 
 follows it waits for 1, 2, 4 and 8 seconds, and so on. All times are monotonic, in seconds.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 RETRY_AFTER_MAX_S: Final = 60  # Some clients do not retry at all if they are asked to wait much longer.

@@ -8,8 +8,6 @@ The new path depends only on the old path, and text from the path stays within o
 In this module, `path` is a normalised path, and `query` has no leading question mark.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

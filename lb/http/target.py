@@ -1,7 +1,5 @@
 """The syntax of the Host header and of request targets in absolute-form."""
 
-from __future__ import annotations
-
 import re
 
 from lb.errors import ClientError

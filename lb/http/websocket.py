@@ -5,8 +5,6 @@ A tunnel forwards bytes without parsing them. When the proxy closes a tunnel, ho
 server a Close frame, which is valid only at a frame boundary.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 # A Close frame with code 1001 (going away). Client frames must be masked; the key is all zeros.

@@ -8,8 +8,6 @@ therefore call `charge`. A guard only has to run inside `with head.work_budget()
 The unit is the work of scanning one byte. No clock is read, so a busy machine refuses no further requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar, Token
 from typing import Final, cast

@@ -1,7 +1,5 @@
 """The timeout that a client announces in a request header, after which servers give up too."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

@@ -14,8 +14,6 @@ The parser finds the end of the head itself, so the input may continue beyond it
 `parser` returns the same result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from types import FunctionType
 from typing import TYPE_CHECKING, Final

@@ -6,8 +6,6 @@ and then the headers that the proxy generates. The order of the received headers
 9110 5.3).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

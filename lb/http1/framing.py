@@ -11,8 +11,6 @@ is None while the body is incomplete, and otherwise the bytes after it (possibly
 `FramingError`, the connection must not be reused.
 """
 
-from __future__ import annotations
-
 import re
 from abc import abstractmethod
 from typing import TYPE_CHECKING, Final

@@ -10,8 +10,6 @@ head. Backends do the same within one second. The result of parsing depends only
 connection may reuse its previous head or fields if the bytes are equal.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from itertools import dropwhile

@@ -4,8 +4,6 @@ Decides whether and when an HTTP/1.1 connection may carry another request after 
 The connections to backends and those of `builtin.http_client` both follow these rules.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from lb.http.message import ResponseHead

@@ -5,8 +5,6 @@ Data that can never become a valid head is rejected immediately, with a hint abo
 For example, waiting for the end of the head after a TLS ClientHello would only time out.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """HTTP/2 error codes and settings identifiers."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 

@@ -9,8 +9,6 @@ A connection to a backend or from a trusted proxy is *shared* by many clients. W
 on a stream may be the doing of just one of them, so such frames hardly count as a flood.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final

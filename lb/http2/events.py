@@ -1,7 +1,5 @@
 """Events that an HTTP/2 `Connection` reports to its owner."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from lb.http2.fields import Headers

@@ -7,8 +7,6 @@ the reference implementation. Tests check that it returns the same result for an
 module accepts.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from lb.http.local_reply import REASONS

@@ -6,8 +6,6 @@ holds the objects of this module, so an indexed field needs no further lookup or
 are shared and must not be modified.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Final
 

@@ -7,8 +7,6 @@ single GOAWAY in such a moment. To create that moment, their new requests are he
 unprocessed, so that the client can retry them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, auto
 from math import inf

@@ -5,8 +5,6 @@ gRPC clients only read `grpc-status`. They report a response without it as a gen
 hides causes such as an overloaded upstream.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 from urllib.parse import quote

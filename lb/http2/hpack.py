@@ -6,8 +6,6 @@ their message. Whitespace around a value is accepted. RFC 9113 8.2.1 forbids it,
 send it when they copy an error message verbatim.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from lb.http.message import memoise_by_name

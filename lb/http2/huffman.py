@@ -6,8 +6,6 @@ A client chooses how much there is to decode, so each build needs the decoder th
 `decode_with_zlib` is faster still for long strings of ordinary text.
 """
 
-from __future__ import annotations
-
 import zlib
 from itertools import accumulate
 from typing import TYPE_CHECKING, Final

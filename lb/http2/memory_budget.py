@@ -16,8 +16,6 @@ the budget. When that half is nearly used up, new HTTP/3 clients are refused and
 applies to each network's part of it, so that one client cannot take HTTP/3 away from the others.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Final
 

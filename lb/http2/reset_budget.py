@@ -7,8 +7,6 @@ Kestrel a multiple of their stream limit. A cancellation is never withheld. Inst
 opened only if the connection could afford to reset it and all other open streams.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.http2.settings import BACKEND_STREAMS_MAX

@@ -1,7 +1,5 @@
 """The sending half of an HTTP/2 connection: framing, round-robin scheduling and flow control."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from itertools import islice

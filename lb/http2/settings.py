@@ -1,7 +1,5 @@
 """Initial SETTINGS and limits for HTTP/2 connections with clients and backends."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

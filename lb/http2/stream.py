@@ -1,7 +1,5 @@
 """Per-stream state, and validation of HTTP/2 header and trailer sections (RFC 9113 8)."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import TYPE_CHECKING, Final
 

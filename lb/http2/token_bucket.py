@@ -1,7 +1,5 @@
 """The rate limit for what a client may do on one connection, such as cancelling requests."""
 
-from __future__ import annotations
-
 
 class TokenBucket:
     """A bucket that holds at most a burst of tokens, and is refilled at a constant rate."""

@@ -6,8 +6,6 @@ share one set of request smuggling checks, and later code handles one representa
 `fast_translate` gives the same results for common messages without parsing them again.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

@@ -5,8 +5,6 @@ Both protocols have the same messages, so request validation, the sizing of rece
 are inherited. This module replaces only the frames, which the binding reads and writes.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from lb.http2.codes import ErrorCode

@@ -1,7 +1,5 @@
 """The format of the cache, which decides whether another version of Accord may take over its entries."""
 
-from __future__ import annotations
-
 import marshal
 from typing import Final
 

@@ -9,8 +9,6 @@ supervisor, that carries config snapshots part by part.
 `supervisor_messages` and `worker_messages` declare the messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

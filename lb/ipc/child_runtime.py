@@ -5,8 +5,6 @@ Children are in the terminal's process group, so they receive its signals, but t
 child is controlled only by the messages on its channel and by the closing of that channel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

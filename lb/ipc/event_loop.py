@@ -10,8 +10,6 @@ uvloop's `sock_connect` passes even an IP address to `getaddrinfo`, in a pool th
 Two unanswered lookups would stop all such connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

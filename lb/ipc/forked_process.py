@@ -1,7 +1,5 @@
 """A `subprocess.Popen`-like handle for forked processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

@@ -5,8 +5,6 @@ A message is a JSON object of its fields and a `kind`, which is its class name i
 receiver ignores unknown fields, and gives absent ones their defaults.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import asdict, field

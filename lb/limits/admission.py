@@ -9,8 +9,6 @@ client: an IPv4 address or an IPv6 /64.
 This module does no I/O and reads no clock. Every operation takes constant time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable
 from typing import Final
 

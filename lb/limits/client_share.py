@@ -1,7 +1,5 @@
 """The rule by which clients share a resource that a `FairLimiter` cannot count."""
 
-from __future__ import annotations
-
 
 def fits_share(held: int, wanted: int, free: int) -> bool:
     """

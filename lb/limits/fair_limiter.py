@@ -8,8 +8,6 @@ packet switches", 1998). One busy owner thus gets a half, two get a third each, 
 that needs little does not wait at all.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import OrderedDict

@@ -12,8 +12,6 @@ age of the late requests. The key therefore gets that age as its tolerance for d
 This module does no I/O. Every `now` argument is this machine's monotonic time in seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Protocol
 

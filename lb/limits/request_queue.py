@@ -6,8 +6,6 @@ that nobody else wants, and no more, however many connections it has (docs/desig
 Times are monotonic time in seconds.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from heapq import nlargest

@@ -1,7 +1,5 @@
 """Sets of IP networks, used for trusted proxies, client blocks and plugin allow-lists."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network

@@ -7,8 +7,6 @@ server that completes the handshake validates the rest. With Encrypted Client He
 the public outer name.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -6,8 +6,6 @@ finds a name's addresses, but the process that connects asks again, so it depend
 An answer only confirms an address that is already an endpoint, and is never stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

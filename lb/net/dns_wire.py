@@ -4,8 +4,6 @@ Encodes a DNS query for addresses, and decodes its response (RFC 1035 4.1).
 Workers may need this for every request. dnspython would cost them 2 MiB, and more time than the request.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

@@ -11,8 +11,6 @@ could therefore hold its slot for nothing. Two rules prevent this:
 This module does no I/O and reads no clock. Times are monotonic, in seconds.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

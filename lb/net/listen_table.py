@@ -1,7 +1,5 @@
 """Finds the listening socket of this machine that a connection to an endpoint would reach."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

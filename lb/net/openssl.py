@@ -1,7 +1,5 @@
 """Access through ctypes to the settings of an OpenSSL context that the ssl module does not offer."""
 
-from __future__ import annotations
-
 import _ssl
 import ssl
 import sys

@@ -7,8 +7,6 @@ number of boundaries are at or below it. It needs no Python object per network, 
 As a program, this module packs its standard input. Its argument is the name of the setting.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 from array import array

@@ -6,8 +6,6 @@ Each starts with its length and a request code, of four bytes each.
 https://www.postgresql.org/docs/current/protocol-message-formats.html
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 SSL_REQUEST: Final = b"\x00\x00\x00\x08\x04\xd2\x16\x2f"

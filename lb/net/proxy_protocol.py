@@ -11,8 +11,6 @@ details and the server name are written. Unix socket and datagram addresses are 
 https://www.haproxy.org/download/2.9/doc/proxy-protocol.txt
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from ipaddress import IPv4Address, IPv6Address, ip_address

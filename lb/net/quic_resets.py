@@ -5,8 +5,6 @@ A reset reveals the token with which anyone can end that connection. All process
 key, so none may reset a connection that another could hold (RFC 9000 21.11). See docs/design/decisions/0121.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 from typing import Final

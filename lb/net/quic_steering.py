@@ -6,8 +6,6 @@ socket in that group, so a connection stays with its worker if the client's addr
 an upgrade. See docs/design/decisions/0121.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

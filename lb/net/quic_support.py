@@ -1,7 +1,5 @@
 """Tells whether this installation has the optional binding that HTTP/3 needs."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Final
 

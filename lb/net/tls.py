@@ -1,7 +1,5 @@
 """TLS helpers: creating contexts, loading certificates from memory, and describing peers and alerts."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Iterable

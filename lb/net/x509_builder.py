@@ -1,7 +1,5 @@
 """Creates keys and certificates. Importing `cryptography` is slow, so import this module only when needed."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 from cryptography import x509

@@ -1,7 +1,5 @@
 """Runs an import: translates a config, makes it load, and accounts for each directive."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from lb.nginx_import.output.remedies import settle

@@ -1,7 +1,5 @@
 """Derives sample URLs from an nginx config, so that a comparison reaches each of its rules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote

@@ -24,8 +24,6 @@ the client will.
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping

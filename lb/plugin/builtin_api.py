@@ -4,8 +4,6 @@ The interfaces between the core and the built-in plugins that are not part of th
 They are base classes, so that a third-party plugin does not implement one by the choice of a name.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ This runs for every request that has a rule, so it is compiled. Claims come from
 any type.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Final

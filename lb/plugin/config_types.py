@@ -4,8 +4,6 @@ Setting types for a plugin's `Config`, in addition to the basic Python types and
 Each type refers to its parser by name, so that workers need not import the config package.
 """
 
-from __future__ import annotations
-
 from copy import copy
 from dataclasses import dataclass, field
 from typing import Annotated, Any

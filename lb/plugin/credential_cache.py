@@ -1,7 +1,5 @@
 """A cache for the results of verifying tokens and sessions. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Decorators with which a plugin file registers custom balancers and health checks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 

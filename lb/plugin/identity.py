@@ -5,8 +5,6 @@ A rule only ever allows: more claims cannot make an identity fail a rule that it
 may therefore keep just the values that the rules ask for (`claims_for_rules`).
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Imports the optional libraries that some plugins need."""
 
-from __future__ import annotations
-
 import importlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Helpers for the plugins that authenticate clients."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Loads built-in plugins and their libraries in the fork server, so that the workers share their memory."""
 
-from __future__ import annotations
-
 import importlib
 from contextlib import suppress
 from functools import cache

@@ -1,7 +1,5 @@
 """The interfaces of the objects that supply a plugin's messages, and of those that process their bodies."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:

@@ -4,8 +4,6 @@ The compiled part of `lb.plugin.reply`.
 The parameters accept any type, so that a plugin's mistake raises the same error in every build.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

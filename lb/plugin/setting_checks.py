@@ -1,7 +1,5 @@
 """Checks of a plugin's settings, for use in `Config.__post_init__`."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Lets concurrent requests share one call to another server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -5,8 +5,6 @@ The worker treats them like any other request to that upstream, so load balancin
 retries, limits and TLS settings all apply. They have no body, and do not appear in the access log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Thread pools for disk I/O, so that the event loop never blocks on a disk."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

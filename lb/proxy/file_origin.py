@@ -6,8 +6,6 @@ it is copied in pieces, at the client's pace. Data that is not in the page cache
 thread, so that the event loop never blocks on a disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

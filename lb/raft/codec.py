@@ -6,8 +6,6 @@ against a limit before using it. The encoding is canonical, so decoding and re-e
 gives the same bytes. `Node.step` validates the meaning of a message.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

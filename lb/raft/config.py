@@ -1,7 +1,5 @@
 """Timeouts and size limits of the consensus core."""
 
-from __future__ import annotations
-
 from lb.model import ElectionAlgorithm
 from lb.support.fast_dataclass import dataclass
 

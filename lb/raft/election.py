@@ -16,8 +16,6 @@ A voter need not know which algorithm is in use. A Paxos candidate sets `hint_in
 to the first entry that it wants.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

@@ -7,8 +7,6 @@ or an election has failed, it waits about T/8 instead. That wait doubles with ea
 is back at [T, 2T).
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:

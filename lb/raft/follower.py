@@ -6,8 +6,6 @@ candidate reuses this code to copy entries from voters. A handler returns the re
 the message, and otherwise None.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.raft.messages import NO_MEMBER, Entry, Message, MessageType

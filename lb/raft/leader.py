@@ -5,8 +5,6 @@ A `Leader` is created when a member wins an election and discarded when it steps
 leader state carries over from one term to the next.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.raft.config import Config

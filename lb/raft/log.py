@@ -5,8 +5,6 @@ The driver exposes the durable part as a `LogView`, such as `MemoryLog`. `Log` a
 the interface that the rest of the core uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 

@@ -8,8 +8,6 @@ If a change took effect only when it was applied, a member that applies slowly w
 outdated configuration, and two leaders could be elected.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from enum import IntEnum

@@ -5,8 +5,6 @@ All values are immutable. Member IDs are positive integers and are never reused;
 means no member.
 """
 
-from __future__ import annotations
-
 from enum import Enum, IntEnum
 from typing import Final
 

@@ -13,8 +13,6 @@ Lease-based reads are not implemented, because they depend on clocks. Joint cons
 either: a cluster of three or five voters can change one member at a time, which needs only one quorum.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from lb.raft import election

@@ -6,8 +6,6 @@ is not yet durable, it waits for the next write and all earlier ones. The only w
 too early is therefore to omit its type from `NEEDS_DURABILITY`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -5,8 +5,6 @@ Every call ends with a log position, a confirmed read index, or a `FailedCall` i
 longer track it. No call is lost when the leader or term changes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import TYPE_CHECKING, Final
 

@@ -6,8 +6,6 @@ paper), and `next` is the next index to send (nextIndex). Invariants: match < ne
 decreases.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import Final

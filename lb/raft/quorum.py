@@ -4,8 +4,6 @@ Majority calculations for elections, commitment and read confirmation.
 Only members listed in `voters` are counted, so learners never are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from enum import Enum
 

@@ -7,8 +7,6 @@ numbers only increase and each heartbeat carries the latest, so a heartbeat sent
 arrived cannot confirm it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from lb.raft.quorum import quorum_index

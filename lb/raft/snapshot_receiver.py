@@ -5,8 +5,6 @@ Chunks are accepted in order. Each chunk has a checksum, and so does the whole s
 leader change, the new leader can resume the transfer if its snapshot is identical.
 """
 
-from __future__ import annotations
-
 import google_crc32c
 
 from lb.raft.messages import SnapChunk, SnapMeta, Snapshot

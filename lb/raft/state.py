@@ -5,8 +5,6 @@ Member state that is independent of the role: term, vote, log, commit index and 
 never decrease.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from enum import Enum

@@ -1,7 +1,5 @@
 """Client blocks: temporary bans of an IP address or network. Every block has an expiry time."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import ClassVar

@@ -5,8 +5,6 @@ A member that cannot decode a command must stop applying entries. If it skipped 
 state would silently diverge from that of the other members.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from typing import Final

@@ -4,8 +4,6 @@ Helpers for `Command.describe`, whose text appears in the audit log, `lb events`
 A description is never stored in the registry, so its wording may change between versions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import lru_cache

@@ -23,8 +23,6 @@ The caller must:
 overrides use a separate timer in `timed_changes`, because they cannot be renewed and so need no restart.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 

@@ -7,8 +7,6 @@ list is applied, and otherwise none of it. Contents cannot take the place of ver
 change and then change back. `docs/reference/changes.md` has the rules for operators.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from lb.registry.commands import ApplyFile

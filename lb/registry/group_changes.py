@@ -4,8 +4,6 @@ What the drain of a machine or a zone does to the backends of one upstream.
 It must pass the same guards as a drain of each backend. Below the feature level of `places`, it is one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import fields, replace
 from itertools import batched

@@ -8,8 +8,6 @@ label that was never checked has no effect. A name cannot be removed while it ha
 A name that a label has added is temporary: it expires `VACANT_S` after its last backend was removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 

@@ -5,8 +5,6 @@ A name belongs to one site and to the token that added it. Rules that depend on 
 `runtime_hosts.allow`, are checked by the instance that proposes the command.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping

@@ -8,8 +8,6 @@ readers find the changed shards by identity. `host_commands` has the rules for w
 The table never holds a private key. Each member stores the certificates in its data directory.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum

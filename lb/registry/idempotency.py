@@ -6,8 +6,6 @@ Successive registries therefore share one append-only list, and each records the
 to it. Adding to any version but the latest copies its range first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 

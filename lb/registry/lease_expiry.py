@@ -12,8 +12,6 @@ has dropped. It also expires if the leader saw other backends renew throughout, 
 limited number expire per TTL.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 

@@ -9,8 +9,6 @@ highest it has seen is safe from a holder that does not know its lock has expire
 The leader's expiry timers are in `lb.registry.expiry_timers`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from hashlib import blake2b

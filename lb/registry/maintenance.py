@@ -1,7 +1,5 @@
 """Maintenance mode: the sites whose requests get a 503 response on all instances."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar
 

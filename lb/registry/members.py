@@ -5,8 +5,6 @@ Records the names and addresses of cluster members in the registry.
 records them, for operators and for members that need each other's addresses.
 """
 
-from __future__ import annotations
-
 import json
 
 from lb.registry.codec import UnknownCommandError

@@ -1,7 +1,5 @@
 """Store migration: marks a registry as moved, after which writes must go to the new store."""
 
-from __future__ import annotations
-
 from lb.registry.commands import (
     Command,
     InvalidCommandError,

@@ -4,8 +4,6 @@ Decides how a restore in batches continues. `lb.cluster.operations.host_restorer
 The progress is not stored separately: a command has been applied if its idempotency key is recorded.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """Decides which endpoints and backends are on a machine or in a zone that is out of service."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from ipaddress import ip_network
 from typing import Final

@@ -5,8 +5,6 @@ A row has the networks that its name stood for when it was written, so that all 
 whatever their resolvers and their `[zones]` say. `place_index` finds the endpoints in them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import field, replace
 from typing import ClassVar, Final

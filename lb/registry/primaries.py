@@ -1,7 +1,5 @@
 """The agreed primary of each upstream that has `primary`. `balance.primary` makes the decisions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Cache purges, which invalidate responses to earlier requests on all instances."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import ClassVar

@@ -6,8 +6,6 @@ single survivor cannot know which revisions were issued since, so it skips far a
 depends on the time, so two recoveries from the same state issue different revisions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any

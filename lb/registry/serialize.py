@@ -6,8 +6,6 @@ change how older values are read or written, and different versions compute the 
 same state. Defaults and field names must never change; `tests/registry/recorded.json` pins them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, fields, is_dataclass
 from enum import StrEnum

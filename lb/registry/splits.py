@@ -1,7 +1,5 @@
 """Traffic splits that are set at runtime and override a route's split in the config file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """The `Registry` class, which holds all replicated state, with its JSON form and state hash."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import field
 from typing import Annotated, Any

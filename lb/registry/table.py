@@ -5,8 +5,6 @@ A table's module declares its row type, its `Table` and its commands, and `state
 for its rows. `client_blocks` is a short example, and docs/design/development.md has the recipe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from itertools import islice

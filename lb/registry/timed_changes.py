@@ -10,8 +10,6 @@ and identifies the override within the cluster. The leader decides when it has b
 `OverrideTimers`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from typing import Final

@@ -6,8 +6,6 @@ The checks here are authoritative and apply regardless of where a command came f
 Each `check_` function raises `RefusalError` if its argument is invalid.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from functools import lru_cache

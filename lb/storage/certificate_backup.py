@@ -6,8 +6,6 @@ secret of the ACME account, or the cookie secret. The instance notices restored 
 any replaced certificate. The functions block.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta

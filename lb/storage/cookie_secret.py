@@ -4,8 +4,6 @@ The generated secret that signs session cookies, its file, and the rule that cho
 The file has one line: the two times of `CookieSecret` and the secret, separated by spaces.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import field
 from typing import Final

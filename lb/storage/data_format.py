@@ -1,7 +1,5 @@
 """The format version that the data directory, snapshots and backups share."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.errors import StartError

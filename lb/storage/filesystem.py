@@ -13,8 +13,6 @@ Both implementations give the same guarantees:
 - `rename` replaces its target atomically.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import logging

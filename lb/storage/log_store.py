@@ -22,8 +22,6 @@ allocation fails, `full` is set. Proposals are then rejected, while votes and en
 leader still have space.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections.abc import Iterator, Sequence

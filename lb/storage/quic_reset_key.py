@@ -5,8 +5,6 @@ Two instances with the same key could be made to reveal each other's tokens (RFC
 therefore also depends on the file's inode and on the machine, so that a copied data_dir has another one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import logging

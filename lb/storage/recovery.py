@@ -5,8 +5,6 @@ Startup, `lb wal verify` and `lb wal dump` all use `read_log`. At startup, `stor
 what a power failure left incomplete.
 """
 
-from __future__ import annotations
-
 import errno
 
 from lb.errors import StartError

@@ -5,8 +5,6 @@ Create a self-signed certificate for a name that public CAs do not issue for.
 `cryptography` in memory permanently.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import sys
 from datetime import UTC, datetime, timedelta

@@ -5,8 +5,6 @@ The snapshot file format: a checksummed header followed by the serialised state.
 so an incomplete file with its final name must have been corrupted later.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 

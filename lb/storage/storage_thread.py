@@ -10,8 +10,6 @@ immediately, so that no pending write is acknowledged. A full disk is not an err
 space and are not acknowledged until they succeed.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

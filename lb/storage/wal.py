@@ -19,8 +19,6 @@ There is no CRC-32 fallback for machines without hardware CRC-32C. The checksum 
 Python implementation for them, and a single algorithm is easier to trust than two.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from dataclasses import field

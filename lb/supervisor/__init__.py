@@ -9,8 +9,6 @@ faults in those areas cannot crash it.
 This module connects the components; `state` holds their shared state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

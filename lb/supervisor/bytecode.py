@@ -5,8 +5,6 @@ pip and our packages install bytecode. uv leaves compilation to the first start,
 more than twice as long and uses only one core.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Child processes: starting them, monitoring their heartbeats, and restart backoff."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

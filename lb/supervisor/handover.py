@@ -20,8 +20,6 @@ If the first supervisor has to stay alive, its successor exits after the next up
 successor to the first with `Superseded`, `Successor` and `Exit`.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable, Iterator
 

@@ -5,8 +5,6 @@ As PID 1 in a container, the supervisor inherits every orphan, such as those lef
 or `kubectl exec`. No other process can reap them, and each zombie occupies a PID.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

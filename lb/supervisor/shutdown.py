@@ -1,7 +1,5 @@
 """Graceful shutdown: fail readiness, stop accepting, drain in-flight requests, then exit."""
 
-from __future__ import annotations
-
 import logging
 from typing import Protocol
 

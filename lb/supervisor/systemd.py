@@ -5,8 +5,6 @@ Without `NOTIFY_SOCKET`, nothing is sent. Nothing here blocks: if the manager's 
 notification is retried a limited number of times.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

@@ -5,8 +5,6 @@ Connection IDs contain a socket's position in its SO_REUSEPORT group, and the ke
 into the place of one that is closed. So the supervisor holds all of a group until no worker needs any of it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import logging

@@ -7,8 +7,6 @@ with a snapshot from that controller. Until it owns the instance, any failure ma
 in-flight requests and exit.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

@@ -6,8 +6,6 @@ it has accepted the config, our controller hands over to its controller. Once it
 workers drain and we exit. Any earlier failure stops the new supervisor, and we continue unchanged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Supervision of the workers: starting, restarting, and lending out a missing worker's sockets."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import os

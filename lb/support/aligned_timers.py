@@ -5,8 +5,6 @@ Waking up with cold CPU caches costs more than most periodic checks do. These ti
 at whole multiples of their period on the event loop's clock, which all processes of a machine share.
 """
 
-from __future__ import annotations
-
 import asyncio
 from math import ceil
 

@@ -1,7 +1,5 @@
 """Checks that a byte string has only allowed bytes. This is faster than a regular expression."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 

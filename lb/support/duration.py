@@ -1,7 +1,5 @@
 """Parses the durations of the config file, the admin API and the CLI, and has one format for each purpose."""
 
-from __future__ import annotations
-
 import re
 from decimal import Decimal
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Quotes a wrong value in an error message, and suggests the name that was probably meant."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -8,8 +8,6 @@ A frozen dataclass is also slow to create, because it sets each field with a sep
 the type checker enforces `frozen`, so the classes that plugins receive use `dataclasses` instead.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from functools import cache

@@ -6,8 +6,6 @@ needlessly, because those objects are not in cycles. With thousands of upstreams
 takes 20 to 100 ms.
 """
 
-from __future__ import annotations
-
 import gc
 import threading
 from collections.abc import Iterator

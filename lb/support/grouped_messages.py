@@ -1,7 +1,5 @@
 """Merges equal messages about several members, so that a report stays readable in a large cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 

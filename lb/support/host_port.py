@@ -1,7 +1,5 @@
 """Splitting and joining `host:port` (RFC 3986 3.2.2 and 3.2.3). Callers validate the parts."""
 
-from __future__ import annotations
-
 
 def split_host_port(address: str) -> tuple[str, str]:
     """

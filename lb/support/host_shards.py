@@ -1,7 +1,5 @@
 """Divides runtime host names into shards, both in the registry and in the data directory."""
 
-from __future__ import annotations
-
 import os
 from hashlib import sha256
 from typing import Final

@@ -1,7 +1,5 @@
 """JSON encoding for results that stay in memory."""
 
-from __future__ import annotations
-
 import orjson
 
 

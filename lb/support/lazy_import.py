@@ -1,7 +1,5 @@
 """Deferred imports of large libraries that many configs never need."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from importlib.util import find_spec, module_from_spec

@@ -5,8 +5,6 @@ Portable builds, such as those of uv and conda-forge, are compiled against an ol
 newer functions. The libc at runtime has them, so this module falls back to ctypes.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -4,8 +4,6 @@ The local admin socket's names and system calls, which the instance and the `lb`
 Every instance offers this socket in its data directory (decision 126).
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Rate limiting for log messages that a client or a lasting fault could repeat without end."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from math import inf
 from typing import Final

@@ -1,7 +1,5 @@
 """Bounds the dictionaries in which the request path remembers results."""
 
-from __future__ import annotations
-
 
 def memoise[K, V](memo: dict[K, V], key: K, value: V, entries_max: int) -> V:
     """

@@ -1,7 +1,5 @@
 """A memory barrier, for data that processes share without a lock."""
 
-from __future__ import annotations
-
 from threading import Lock
 
 

@@ -1,7 +1,5 @@
 """Support for the compiler (see `hatch_build.py`), without a runtime dependency on it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:

@@ -7,8 +7,6 @@ backends keep the entries of removed backends until they are full. And malloc ke
 temporary buffer, such as that for a snapshot or the change history, if they lie inside its heap.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Recognises the typing mistakes that leave a regular expression valid, but unable to match."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

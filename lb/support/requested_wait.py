@@ -1,7 +1,5 @@
 """Reads the Retry-After header of another server's response (RFC 9110 10.2.3)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from datetime import UTC

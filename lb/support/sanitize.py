@@ -4,8 +4,6 @@ Escapes untrusted text for display.
 The result cannot control a terminal or a browser, change the text direction, or break a line.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from functools import cache

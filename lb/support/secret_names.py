@@ -5,8 +5,6 @@ There is one rule for each purpose, because a wrong guess has a different cost i
 harmless in one rule can, in another, stop responses from being cached or hide the cause of an error.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -5,8 +5,6 @@ The exception is reported to the event loop's handler. Without the restart, a me
 expires leases or polls its peers would still appear healthy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Turns the bytes of the files that operators write into text."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Keeps one copy of a long text that many tables of a config repeat, such as a plugin's settings."""
 
-from __future__ import annotations
-
 import sys
 from hashlib import sha256
 from typing import Final

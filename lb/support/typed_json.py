@@ -5,8 +5,6 @@ Unknown fields are ignored and absent ones get their defaults, so that two versi
 values. Types are not checked: use this only for data from the instance's own processes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import MISSING, fields, is_dataclass
 from functools import cache

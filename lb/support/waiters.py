@@ -1,7 +1,5 @@
 """Lets tasks wait for a condition without polling it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -8,8 +8,6 @@ more than the clients explain, as it does when a plugin creates reference cycles
 that hold large bodies.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

@@ -5,8 +5,6 @@ Unlike the exact names in `query_mask`, these names cannot be listed, so each on
 verdicts are memoised, because a site has few names.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

@@ -6,8 +6,6 @@ delays a request. Per-request logging belongs in the access log. External input 
 line: control characters are escaped, and traceback lines are indented behind a `|`.
 """
 
-from __future__ import annotations
-
 import codecs
 import logging
 import os

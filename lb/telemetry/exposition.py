@@ -7,8 +7,6 @@ line. That library still collects the process metrics, and the tests check the o
 parsers.
 """
 
-from __future__ import annotations
-
 import platform
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate

@@ -6,8 +6,6 @@ quotes becomes part of that string. A field outside quotes becomes a JSON value 
 value can therefore make a line invalid.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Final

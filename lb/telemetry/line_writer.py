@@ -11,8 +11,6 @@ Inherited descriptors are never made non-blocking, because that would affect eve
 shares them.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -4,8 +4,6 @@ Per-request counts, accumulated in plain integers and flushed to shared memory o
 An increment in shared memory costs ten times as much, and it is read only a few times per second.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable
 from math import inf
 from typing import TYPE_CHECKING, Final, Generic, TypeVar, cast

@@ -11,8 +11,6 @@ rsyslog nor journald parses RFC 5424 there by default.
 Python's `SysLogHandler` is not used, because it sends no RFC 5424 header and does not reconnect over TCP.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import select

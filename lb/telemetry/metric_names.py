@@ -6,8 +6,6 @@ Units are base units (seconds, bytes). The configuration bounds label cardinalit
 of routes, upstreams and backends, never a path or a client.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import NamedTuple
 

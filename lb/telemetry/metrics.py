@@ -21,8 +21,6 @@ against the bounds of the copy, so corruption results only in missing series.
 `exposition` renders the scrape text. Exemplars and summaries are not supported.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct

@@ -1,7 +1,5 @@
 """The record of a completed request, for the access log and for later queries."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 from lb.telemetry.request_timing import DELAY_MIN_S, Delays

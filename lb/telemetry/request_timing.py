@@ -5,8 +5,6 @@ The access log already has the times of the attempts. A request gets a `Delays` 
 waits for something else, so most requests cost nothing extra. This module reads no clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

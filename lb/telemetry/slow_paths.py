@@ -6,8 +6,6 @@ invented paths. Instead, requests are sampled in proportion to their duration, a
 path only when an operator asks.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """Logs that an address rule has not admitted a visitor whom an undeclared proxy relays."""
 
-from __future__ import annotations
-
 import logging
 from time import monotonic
 from typing import Final

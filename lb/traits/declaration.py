@@ -1,7 +1,5 @@
 """The properties that a built-in plugin declares."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from lb.support.fast_dataclass import dataclass

@@ -1,7 +1,5 @@
 """Fixtures shared by the admin API tests."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

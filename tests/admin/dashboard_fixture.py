@@ -1,7 +1,5 @@
 """Fixed sample responses of the admin API, for reproducible dashboard screenshots."""
 
-from __future__ import annotations
-
 import math
 import time
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Drives the dashboard in a real browser, against a real or scripted admin API."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The comparison of backends, and the highlighting of those that differ from the others."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from dataclasses import replace

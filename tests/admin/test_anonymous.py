@@ -1,7 +1,5 @@
 """A TCP caller without a token obtains no file, key or environment variable."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`PATCH /v1/backends` with dry runs, older members, scoped tokens and concurrent changes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

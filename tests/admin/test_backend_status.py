@@ -1,7 +1,5 @@
 """Every view agrees on whether a backend is usable, and why not."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

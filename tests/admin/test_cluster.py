@@ -1,7 +1,5 @@
 """Cluster operations of the admin API: status, membership and disaster recovery."""
 
-from __future__ import annotations
-
 import json
 import socket
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The admin listener during shutdown and at its connection limit."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

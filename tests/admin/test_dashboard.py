@@ -1,7 +1,5 @@
 """The dashboard in a real browser against a real instance."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

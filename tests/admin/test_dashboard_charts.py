@@ -1,7 +1,5 @@
 """The dashboard's charts in a real browser against a scripted admin API."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """What the overview shows during an incident, with real instances and in a real browser."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """The dashboard says only what is true about blocks, deploys, sessions and figures, on a real cluster."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """What an operator does and sees in an incident, with one browser and one real cluster for all tests."""
 
-from __future__ import annotations
-
 import re
 import signal
 import time

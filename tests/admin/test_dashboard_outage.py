@@ -1,7 +1,5 @@
 """The alarms in the header and on the rows of the dashboard, in a real browser."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

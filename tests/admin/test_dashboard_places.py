@@ -1,7 +1,5 @@
 """Taking a machine out of service and returning it, in a real browser."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

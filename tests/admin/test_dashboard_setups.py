@@ -1,7 +1,5 @@
 """The dashboard in a real browser, against real instances with TLS, sessions, ACME and many backends."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

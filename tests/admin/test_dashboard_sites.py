@@ -1,7 +1,5 @@
 """The dashboard's Sites view in a real browser, against a real instance with 500 sites."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

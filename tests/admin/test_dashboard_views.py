@@ -1,7 +1,5 @@
 """The dashboard in a real browser against a scripted admin API."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

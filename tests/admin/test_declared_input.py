@@ -1,7 +1,5 @@
 """Every write of the admin API refuses a parameter or a field that it does not declare."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, get_args, get_type_hints

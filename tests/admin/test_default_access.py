@@ -1,7 +1,5 @@
 """What other local users can do by default, and login links for the dashboard."""
 
-from __future__ import annotations
-
 import logging
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """When the admin API accepts a deploy, and an operator's decision that names its deploy."""
 
-from __future__ import annotations
-
 import errno
 import socket
 

@@ -1,7 +1,5 @@
 """`lb explain` for routes that serve static files."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

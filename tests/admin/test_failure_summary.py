@@ -1,7 +1,5 @@
 """How `lb status` reports failed requests and the backends responsible."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import pytest

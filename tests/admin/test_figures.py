@@ -1,7 +1,5 @@
 """How the members' figures are added up, and which causes of slowness they reveal."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The dry runs that the harness forks behave like real ones, so that no test passes because of a fork."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

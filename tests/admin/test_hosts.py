@@ -1,7 +1,5 @@
 """Runtime host names in the config, the admin API and the CLI."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

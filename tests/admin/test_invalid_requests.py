@@ -1,7 +1,5 @@
 """Requests that raise errors, with which no client may flood the log."""
 
-from __future__ import annotations
-
 import json
 import re
 import ssl

@@ -1,7 +1,5 @@
 """Who may connect to the local admin socket."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

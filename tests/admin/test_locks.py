@@ -1,7 +1,5 @@
 """Locks through the admin API: acquiring, queueing, renewing and releasing."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import threading

@@ -1,7 +1,5 @@
 """Cluster-wide admin operations: consistent reads, writes that wait for members, and leases."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

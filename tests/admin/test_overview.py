@@ -1,7 +1,5 @@
 """The overview that the dashboard polls each second, and the last hour's history."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pkgutil

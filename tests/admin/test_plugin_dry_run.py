@@ -1,7 +1,5 @@
 """Plugin trial runs, which need no worker and no external service."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """A proxied request never counts as local, whatever the proxy's address."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

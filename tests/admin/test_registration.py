@@ -1,7 +1,5 @@
 """What a token with the register role may write and read."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from dataclasses import replace

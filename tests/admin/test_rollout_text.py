@@ -1,7 +1,5 @@
 """The text of a rollout is checked before it reaches the TOML parser."""
 
-from __future__ import annotations
-
 import pytest
 import tomli
 

@@ -1,7 +1,5 @@
 """Config rollouts through the admin API and the CLI."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Admin API authentication, authorization and handling of hostile input."""
 
-from __future__ import annotations
-
 import socket
 import string
 from collections.abc import Iterator

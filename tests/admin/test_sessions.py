@@ -1,7 +1,5 @@
 """Throttling of token guessing, and dashboard session cookies."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import logging

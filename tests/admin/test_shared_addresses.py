@@ -1,7 +1,5 @@
 """Which other uses of a replaced address keep a deploy from succeeding."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, cast

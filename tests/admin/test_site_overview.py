@@ -1,7 +1,5 @@
 """`/v1/overview/sites`, which has the data of the dashboard's Sites view."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

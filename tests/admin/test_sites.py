@@ -1,7 +1,5 @@
 """Sites in the admin API and the CLI: maintenance mode, `lb explain`, metrics and the dashboard."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner, Result
 

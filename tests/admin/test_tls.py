@@ -1,7 +1,5 @@
 """The admin API over TLS: server certificates, client certificates and non-TLS clients."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """Each backend's actual and configured share of the traffic, and the reason for a difference."""
 
-from __future__ import annotations
-
 from typing import cast
 
 import pytest

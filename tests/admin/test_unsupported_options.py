@@ -1,7 +1,5 @@
 """An option of a command or of an admin API write either has an effect or is rejected."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

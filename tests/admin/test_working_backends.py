@@ -1,7 +1,5 @@
 """The refusal of a reset or a restore whose backends do not work."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Admin API writes: their effects, preconditions and errors."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Runs generated requests through the workers' real samplers and the real detectors, on a simulated clock."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator

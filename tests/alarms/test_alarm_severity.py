@@ -1,7 +1,5 @@
 """When an alarm is less severe than others of its kind."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

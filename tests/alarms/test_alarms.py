@@ -1,7 +1,5 @@
 """The status, the dashboard, the log and the metrics report the same alarms."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Failing and slow backends are found from few responses, and a client's choice of requests finds none."""
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_left
 from collections.abc import Iterator

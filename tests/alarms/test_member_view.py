@@ -1,7 +1,5 @@
 """The messages about a member that fails or is cut off, on a simulated clock."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The webhook's config, its test command, and deliveries to a real receiver."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """What the messages about an upstream claim, from requests on three members, on a simulated clock."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from itertools import count, cycle

@@ -1,7 +1,5 @@
 """Which traffic counts as an outage or an overload, and how it is described, on a simulated clock."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from itertools import groupby

@@ -1,7 +1,5 @@
 """What is notified and when, on a simulated clock."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The webhook's client verifies its receiver as Accord's other clients do."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 

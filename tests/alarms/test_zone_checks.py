@@ -1,7 +1,5 @@
 """A zone counts as unreachable only if several of its machines are silent, and none responds."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.alarms.zone_checks import Witness, zone_findings

@@ -1,7 +1,5 @@
 """Fake backends and simulated traffic for the balancing tests."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence

@@ -7,8 +7,6 @@ This command prints the table in `docs/design/decisions/0120-deploys.md`, and ta
     PYTHONPATH=tests python -m balance.deploy_simulation
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from math import erfc, exp, log, sqrt

@@ -6,8 +6,6 @@ Search for situations in which the defaults do worse than round robin without ej
 The exit status is 1 if more than 4 % of the situations show harm, or more than 0.6 % severe harm.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Load records and random numbers that a test sets by hand, to check one rule at a time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from math import inf

@@ -6,8 +6,6 @@ Search for outages after which a backend does not return within the times of doc
 Each outage is tried with every algorithm. The exit status is 1 if a backend is late.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import sys

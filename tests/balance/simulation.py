@@ -1,7 +1,5 @@
 """Runs the real balancers and load records of several workers on a simulated clock."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Generates situations for `harm` and `recovery`: backends, traffic and faults. Times are in seconds."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Literal, get_args

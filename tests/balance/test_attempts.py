@@ -1,7 +1,5 @@
 """The meaning of an attempt, and the invariants of the counts of attempts."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

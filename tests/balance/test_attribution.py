@@ -1,7 +1,5 @@
 """Attributing each status, reset, close and timeout to the backend, the request or neither."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

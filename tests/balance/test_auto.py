@@ -1,7 +1,5 @@
 """The rules of `auto`, with several workers on a simulated clock. The first backend is the odd one."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Single selections of `auto`, from given records and random numbers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from math import inf

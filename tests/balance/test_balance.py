@@ -1,7 +1,5 @@
 """The contract for all balancing policies. Add a new policy to `POLICIES` to test it."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from math import sqrt

@@ -1,7 +1,5 @@
 """The rules that compare the two versions of a deploy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

@@ -1,7 +1,5 @@
 """How often the canary analysis rolls back good and bad releases."""
 
-from __future__ import annotations
-
 import pytest
 
 from balance.deploy_simulation import HARMLESS, rollback_times

@@ -1,7 +1,5 @@
 """The defaults do no harm in a sample of generated situations, nor in the kinds in which they once did."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Health status from rise and fall counts, and which backends are eligible for traffic."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import dataclass

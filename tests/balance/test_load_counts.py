@@ -1,7 +1,5 @@
 """When a worker publishes its counts of attempts, and when an attempt stops counting as load."""
 
-from __future__ import annotations
-
 from math import inf, log
 
 import pytest

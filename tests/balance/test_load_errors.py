@@ -1,7 +1,5 @@
 """How errors and dropped streams count against an endpoint, and when it is tried again."""
 
-from __future__ import annotations
-
 from math import e, inf, log
 
 import pytest

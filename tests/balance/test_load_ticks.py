@@ -1,7 +1,5 @@
 """A tick skips the endpoints of an unused upstream, and that changes no figure."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Outlier detection: ejection limits and ejection duration."""
 
-from __future__ import annotations
-
 import random
 
 import orjson

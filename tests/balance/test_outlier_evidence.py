@@ -1,7 +1,5 @@
 """The comparison of endpoints, on simulated traffic."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Each rule for the evidence against an endpoint, on records that are set by hand."""
 
-from __future__ import annotations
-
 import pytest
 
 from balance.records import NOW, Draws, Figures

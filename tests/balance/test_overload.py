@@ -1,7 +1,5 @@
 """Real workers keep overloaded backends useful, and leave healthy ones alone, on a simulated clock."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

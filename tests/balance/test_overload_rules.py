@@ -1,7 +1,5 @@
 """The rules of the automatic limit and of the queue's order, without requests."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """A plugin's policy is used while it follows the contract; round robin is the fallback."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Container, Sequence
 from dataclasses import dataclass

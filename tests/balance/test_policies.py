@@ -1,7 +1,5 @@
 """Behavior specific to each policy. `test_balance.py` covers the common contract."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The choice of an upstream's primary: single decisions, and a seeded simulation of a cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.balance.primary import (

@@ -1,7 +1,5 @@
 """Once a backend works again, it gets requests within the documented time, whatever is still open."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """When a failed attempt may be retried (RFC 9110, 9.2.2), and the retry budget."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.balance.retry import (

@@ -1,7 +1,5 @@
 """The real balancers meet the targets of the benchmark in `bench/balancing`, on a simulated clock."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Slow start: the weight ramp, and when it is skipped."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

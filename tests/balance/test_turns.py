@@ -1,7 +1,5 @@
 """The exact turns of `round_robin` and `least_requests`, also across retries and changes of the pool."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

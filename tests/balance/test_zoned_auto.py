@@ -1,7 +1,5 @@
 """Single selections of `auto` with zones. Backends whose names start with `l` are in the instance's zone."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """ACME order scheduling, and the account that members derive from their secret."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

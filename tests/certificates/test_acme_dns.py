@@ -1,7 +1,5 @@
 """Publishing DNS-01 records on real BIND servers, through each provider."""
 
-from __future__ import annotations
-
 import base64
 import json
 import socket

@@ -1,7 +1,5 @@
 """A malicious or impersonated CA cannot install bad certificates or reach other services."""
 
-from __future__ import annotations
-
 import json
 import signal
 import ssl

@@ -1,7 +1,5 @@
 """The order process: reuse, concurrency, cancellation and crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

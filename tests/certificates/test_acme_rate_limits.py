@@ -1,7 +1,5 @@
 """A CA's rate limit is honoured at every step, after a reload or restart, and by other members."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

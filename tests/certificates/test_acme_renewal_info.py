@@ -1,7 +1,5 @@
 """Renewal information (ARI, RFC 9773) and certificate profiles, with a stand-in for the CA."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """When an order keeps the HTTP-01 challenges away from a backend, and for how long."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A transient CA error costs a prompt retry at any step; a refusal is not retried."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The example DNS hook reports every failure of lexicon in its exit status."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

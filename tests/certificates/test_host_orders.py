@@ -1,7 +1,5 @@
 """Certificates of runtime host names, on members that share a registry in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable

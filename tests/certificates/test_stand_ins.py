@@ -1,7 +1,5 @@
 """Which certificate a name keeps when an edit hands it to ACME."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Requests to a CA or a DNS provider trust the same CAs as Accord's other TLS clients."""
 
-from __future__ import annotations
-
 import subprocess
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An order that outlasts one attempt delivers its certificate to a later one."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

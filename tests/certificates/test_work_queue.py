@@ -1,7 +1,5 @@
 """The order in which the certificates of runtime host names are processed."""
 
-from __future__ import annotations
-
 from lb.certificates.hosts.host_schedule import Priority, WorkQueue
 
 

@@ -7,8 +7,6 @@ writes are compared across all upstreams. Finally, `simulator.wing_gong` checks 
 linearizability without using revisions.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -6,8 +6,6 @@ key, so it is applied at most once. If a client gives up, the outcome is unknown
 attempt was definitely refused. Calls are unconditional writes, compare-and-swap writes, or reads.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import random

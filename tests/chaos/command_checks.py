@@ -6,8 +6,6 @@ The events must therefore report its commands in that order, and the last one de
 The leader also changes primaries and deploys, which the check learns from the text of its events.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ working syncs, a power cut must lose nothing that was acknowledged. With disable
 must detect the loss.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -5,8 +5,6 @@ A strike is a context manager: the fault lasts for the block and is repaired on 
 one process fault and usually a concurrent network fault.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import os

@@ -5,8 +5,6 @@ An operator repeats each command with one idempotency key until an instance deci
 undo the previous one, so the cluster refuses them if it has lost that one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import itertools

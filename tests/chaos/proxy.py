@@ -10,8 +10,6 @@ A link can be cut, delayed, throttled or reset, and can swap, duplicate or corru
 cut link, bytes and the closing of the connection wait, as with TCP retransmission.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """One chaos run: a cluster on a faulty network, its clients and watchers, and the final check."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import random

@@ -4,8 +4,6 @@ Test a cluster under faults, and check that two deliberately broken setups are d
 To run longer or with other seeds, set CHAOS_SECONDS and CHAOS_SEED.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Test the history checker: correct histories pass, and each kind of violation is reported."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the checker of operators' commands: a correct history passes, and each violation is reported."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the fault-injecting proxy."""
 
-from __future__ import annotations
-
 import gc
 import socket
 import struct

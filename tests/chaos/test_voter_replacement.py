@@ -1,7 +1,5 @@
 """The clients' history stays linearizable while real members replace their voters."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Six real members in three zones keep their quorum through slow reboots, and then lose each zone in turn."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from http.client import HTTPException

@@ -6,8 +6,6 @@ the file named by LB_POWER_LIES exists, syncs do nothing, so the undo records re
 simulates a power cut by applying the records after the processes are killed.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import threading

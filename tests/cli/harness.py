@@ -1,7 +1,5 @@
 """Helpers that run CLI commands in the test process."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Locating an instance from command-line addresses and config files."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

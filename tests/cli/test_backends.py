@@ -1,7 +1,5 @@
 """CLI commands for upstreams and backends."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`lb cache purge` turns a URL into a host and a path."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.cli.traffic.cache import parse_purge_url

@@ -1,7 +1,5 @@
 """The requests, output and files of `lb cluster`."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

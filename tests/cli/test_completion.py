@@ -1,7 +1,5 @@
 """Shell completion with names from a running instance, including a test in real bash."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

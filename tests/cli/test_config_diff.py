@@ -1,7 +1,5 @@
 """`lb config diff -c FILE` as a CI job runs it: in another directory, and without the members' secrets."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

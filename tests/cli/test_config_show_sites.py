@@ -1,7 +1,5 @@
 """`lb config show` prints sites as they were written, or expanded."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

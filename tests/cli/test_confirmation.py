@@ -1,7 +1,5 @@
 """Every write names a member that is out of contact, and every command that waits for it fails."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`lb docker` stops even if one of its tasks misses a cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

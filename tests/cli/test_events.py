@@ -1,7 +1,5 @@
 """`lb events` follows the stream, resumes after interruptions, and reports why it ended."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

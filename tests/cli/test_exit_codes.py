@@ -1,7 +1,5 @@
 """The same situation has the same exit code in every command, and `--wait` has one meaning."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`lb hash-password`."""
 
-from __future__ import annotations
-
 import base64
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Every command documents itself, and the generated reference page is current."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

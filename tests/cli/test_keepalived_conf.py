@@ -1,7 +1,5 @@
 """`lb cluster keepalived`, and the validation of the settings that it depends on."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

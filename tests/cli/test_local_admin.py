@@ -1,7 +1,5 @@
 """How the `lb` command finds the local admin socket, and when it does not use it."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

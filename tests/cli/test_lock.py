@@ -1,7 +1,5 @@
 """`lb lock` runs a command on one contender, and stops it before another can get the lock."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

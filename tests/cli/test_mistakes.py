@@ -1,7 +1,5 @@
 """Common mistakes on the command line get an error that leads to the fix."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

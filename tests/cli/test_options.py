@@ -1,7 +1,5 @@
 """Each command receives the value of every option that it is given."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 

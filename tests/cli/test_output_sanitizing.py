@@ -1,7 +1,5 @@
 """No command lets untrusted text control the terminal."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

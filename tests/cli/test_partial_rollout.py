@@ -1,7 +1,5 @@
 """`lb rollout apply` does not replace a config with one of its included files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

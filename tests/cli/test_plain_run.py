@@ -1,7 +1,5 @@
 """`lb run` understands its options in the same way with and without click."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.cli.instance.run import run

@@ -1,7 +1,5 @@
 """`lb slow` and `lb tail` name the backend at fault."""
 
-from __future__ import annotations
-
 from typing import cast
 
 import orjson

@@ -1,7 +1,5 @@
 """The CLI reads admin API responses however a proxy frames them, and rejects incomplete ones."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator
 from typing import Any

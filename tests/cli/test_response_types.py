@@ -1,7 +1,5 @@
 """The CLI reads admin API responses through the declared types. These tests close the gaps in mypy."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

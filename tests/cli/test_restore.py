@@ -1,7 +1,5 @@
 """What `lb restore` does with the rollouts and the certificates in a backup, and what it says about them."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A write whose response is lost is applied once, and is reported as a success."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`lb check` validates a service's config with its user, variables, credentials and sandbox."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

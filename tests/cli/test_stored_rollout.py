@@ -1,7 +1,5 @@
 """A start and `lb check` judge the stored rollout, and never put the local file in its place."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Every command mentioned in errors, alerts, the dashboard and the documentation exists."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

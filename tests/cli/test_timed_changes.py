@@ -1,7 +1,5 @@
 """Status shows the duration and reason of manual backend overrides, and flags forgotten ones."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The CLI over TLS: server verification, client certificates, and error messages."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The screen and key bindings of `lb top`, and one full run in a terminal."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

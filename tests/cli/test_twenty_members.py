@@ -1,7 +1,5 @@
 """Reports about twenty members, two of them down, state each message once."""
 
-from __future__ import annotations
-
 from cli.test_cluster import group, member
 from lb.alarms.messages import build_message
 from lb.alarms.outbox import Notice, ReportedAlarm

@@ -1,7 +1,5 @@
 """`lb upgrade-preflight` is called by older versions, so its interface must not change."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

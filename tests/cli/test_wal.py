@@ -1,7 +1,5 @@
 """`lb wal` reports on intact, torn and corrupt logs without modifying them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

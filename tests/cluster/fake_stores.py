@@ -1,7 +1,5 @@
 """Test stores: an in-memory store with fault injection, and a single-file store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Bootstrap, joining and recovery under abnormal conditions."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

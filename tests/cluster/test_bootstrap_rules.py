@@ -1,7 +1,5 @@
 """The first-start decision: bootstrap, join or wait."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Voters that work, but cannot reach each other."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

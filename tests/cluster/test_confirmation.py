@@ -1,7 +1,5 @@
 """Which members have not confirmed a change, and how members learn of a clean stop."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Serving and recovery with a damaged log, disk or cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Feature levels, which control when new command types may be used."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from types import SimpleNamespace

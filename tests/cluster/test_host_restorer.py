@@ -1,7 +1,5 @@
 """A restore in batches completes after any interruption, and never overwrites what followed it."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Replication through an external store, using an in-memory store with fault injection."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

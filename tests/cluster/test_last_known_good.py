@@ -1,7 +1,5 @@
 """The last good registry, used without a cluster, is saved promptly but not continuously."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import threading

@@ -1,7 +1,5 @@
 """The leader's background tasks, tested with a fake replica."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Mapping

@@ -1,7 +1,5 @@
 """The call with which a leader learns which voters a learner can reach."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest import mock

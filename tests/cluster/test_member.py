@@ -1,7 +1,5 @@
 """An instance's cluster membership over its data_dir: alone, after damage and after disasters."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

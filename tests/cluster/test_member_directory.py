@@ -1,7 +1,5 @@
 """With `cluster.tls`, a certificate speaks only for the member that the cluster records under its name."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Conclusions drawn from the status that members report."""
 
-from __future__ import annotations
-
 from harness.peer_reports import status_report
 from lb.cluster.membership.member_monitor import describe_clock_skew
 

@@ -1,7 +1,5 @@
 """Running members that do not participate report why, and are not lost while they can vote."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 from typing import Any, cast

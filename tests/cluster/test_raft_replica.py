@@ -1,7 +1,5 @@
 """Replicas with real consensus cores, disks and threads, and an in-process network."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """On an unexpected fault, a replica halts completely and reports it instead of guessing."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import threading

@@ -1,7 +1,5 @@
 """Replay of store entries: exactly once, in each writer's order, and under the right leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.registries import new_registry

@@ -1,7 +1,5 @@
 """Tick pacing: ticks skipped while idle are counted, and needed ticks are never late."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The holders of a virtual address, and the alarms about them."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.alarms.cluster_checks import cluster_findings

@@ -1,7 +1,5 @@
 """The leader's choice of the member to promote or demote."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from itertools import combinations, pairwise
 

@@ -1,7 +1,5 @@
 """Members leave the learners to the leader, but still learn of their failures and changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

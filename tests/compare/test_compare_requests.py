@@ -1,7 +1,5 @@
 """The requests that `lb compare` reads from logs and lists."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.compare.requests import Request, most_varied, parse_list_line, parse_log_line

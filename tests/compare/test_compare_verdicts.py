@@ -1,7 +1,5 @@
 """Which answers of two proxies count as a difference."""
 
-from __future__ import annotations
-
 import tracemalloc
 from itertools import cycle
 

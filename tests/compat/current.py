@@ -5,13 +5,12 @@ List the current public interface, one item per line: a key, path or name, and i
 against which later versions are tested. It never changes or removes a line.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import json
 import re
 import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin, get_type_hints
@@ -321,13 +320,17 @@ def _exit_codes() -> Iterator[tuple[str, str]]:
     yield from ((f"exit {code:d}", code.name.lower().replace("_", " ")) for code in ExitCode)
 
 
+def _signature(function: Any) -> str:
+    return str(inspect.signature(function, annotation_format=Format.STRING))
+
+
 def _plugins() -> Iterator[tuple[str, str]]:
     for name in STABLE_HELPERS:
-        yield f"plugin external.{name}", str(inspect.signature(getattr(lb.plugin.external, name)))
+        yield f"plugin external.{name}", _signature(getattr(lb.plugin.external, name))
     for name in lb.plugin.__all__:
         value = getattr(lb.plugin, name)
         if not inspect.isclass(value):
-            yield f"plugin {name}", str(inspect.signature(value)) if callable(value) else str(value)
+            yield f"plugin {name}", _signature(value) if callable(value) else str(value)
             continue
         yield f"plugin {name}", "a class"
         inherited = vars(value.__base__) if value in (lb.plugin.Request, lb.plugin.Response) else {}
@@ -337,7 +340,7 @@ def _plugins() -> Iterator[tuple[str, str]]:
                 continue
             shape = "an attribute"
             if inspect.isfunction(member):
-                shape = str(inspect.signature(member))
+                shape = _signature(member)
             yield f"plugin {name}.{attribute}", shape
 
 
@@ -346,15 +349,15 @@ def _testing() -> Iterator[tuple[str, str]]:
         value = getattr(lb.testing, name)
         if dataclasses.is_dataclass(value):  # Users only read these, so fields may be added.
             yield f"testing {name}", "a class"
-            for field in dataclasses.fields(value):
-                yield f"testing {name}.{field.name}", str(field.type)
+            for field, kind in get_annotations(value, format=Format.STRING).items():
+                yield f"testing {name}.{field}", kind
         else:
-            yield f"testing {name}", str(inspect.signature(value))
+            yield f"testing {name}", _signature(value)
     bench = lb.testing.FakeContext()
     for attribute in dir(bench):
         if not attribute.startswith("_"):
             member = getattr(lb.testing.FakeContext, attribute, None)
-            shape = str(inspect.signature(member)) if inspect.isfunction(member) else "an attribute"
+            shape = _signature(member) if inspect.isfunction(member) else "an attribute"
             yield f"testing FakeContext.{attribute}", shape
 
 

@@ -1,7 +1,5 @@
 """Recorded interfaces must not change or disappear. New ones may change until they are recorded."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

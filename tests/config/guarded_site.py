@@ -1,7 +1,5 @@
 """Takes a request through a config's routing, rewrites and guards as a worker does, but without any I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Helpers that write config files and return the loader's diagnostics."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path

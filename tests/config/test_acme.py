@@ -1,7 +1,5 @@
 """Config settings for ACME certificates."""
 
-from __future__ import annotations
-
 import pytest
 
 from config.harness import SMALLEST, ConfigDir

@@ -1,7 +1,5 @@
 """`[admin]`: tokens, TLS, and which addresses need them."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 from pathlib import Path
 

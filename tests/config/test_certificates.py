@@ -1,7 +1,5 @@
 """Certificates that load successfully but would fail in use."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

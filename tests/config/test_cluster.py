@@ -1,7 +1,5 @@
 """`[cluster]`: members and peer authentication."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

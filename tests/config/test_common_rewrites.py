@@ -1,7 +1,5 @@
 """With the rewrites that other proxies' users bring, one protected directory does not close the site."""
 
-from __future__ import annotations
-
 import pytest
 
 from config.guarded_site import HOST, GuardedSite

@@ -1,7 +1,5 @@
 """Validation across tables, and warnings about valid but probably unintended configs."""
 
-from __future__ import annotations
-
 import pytest
 
 from config.harness import SMALLEST, ConfigDir

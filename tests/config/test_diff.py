@@ -1,7 +1,5 @@
 """Human-readable descriptions of config changes."""
 
-from __future__ import annotations
-
 import pytest
 
 from config.harness import SMALLEST, ConfigDir

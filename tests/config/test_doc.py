@@ -1,7 +1,5 @@
 """Documentation of config keys, and the config files that Accord generates."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

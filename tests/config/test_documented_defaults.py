@@ -1,7 +1,5 @@
 """The defaults that the documentation states are those that Accord uses."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from dataclasses import MISSING, asdict, fields, is_dataclass

@@ -1,7 +1,5 @@
 """The documented settings that need a restart are those that a reload leaves waiting."""
 
-from __future__ import annotations
-
 import re
 
 from lb.config.display.diff import _needs_restart

@@ -1,7 +1,5 @@
 """Custom error pages are loaded and validated with the config, and displayed by file name."""
 
-from __future__ import annotations
-
 from config.harness import ConfigDir
 from lb.config.display.key_docs import render_config
 from lb.config.files.error_pages import PAGE_BYTES_MAX

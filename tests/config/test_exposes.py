@@ -1,7 +1,5 @@
 """`lb check` reports each route that would give up protection without naming it, and says what to write."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

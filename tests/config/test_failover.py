@@ -1,7 +1,5 @@
 """The `failover` key: which chains are valid, and that every protection check sees all of their tiers."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import pytest

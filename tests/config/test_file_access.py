@@ -1,7 +1,5 @@
 """Which files and scripts `FileAccessChecker` withholds, and which rate limits it applies."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

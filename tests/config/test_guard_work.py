@@ -1,7 +1,5 @@
 """Ordinary URLs pass routing and all later guards within one work budget."""
 
-from __future__ import annotations
-
 import pytest
 
 from config.guarded_site import HOST, GuardedSite

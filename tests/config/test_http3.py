@@ -1,7 +1,5 @@
 """The settings that turn on HTTP/3, and the combinations that are refused."""
 
-from __future__ import annotations
-
 import sys
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Logins and allow lists that would miss the requests, the files or the scripts that they are for."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

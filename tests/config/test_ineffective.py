@@ -1,7 +1,5 @@
 """A setting that would be ignored is rejected with the reason, unless it is harmless."""
 
-from __future__ import annotations
-
 import pytest
 
 from config.harness import ConfigDir

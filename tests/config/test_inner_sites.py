@@ -1,7 +1,5 @@
 """A public site withholds what another site protects in one of its subdirectories."""
 
-from __future__ import annotations
-
 import pytest
 
 from config.guarded_site import HOST, GuardedSite

@@ -5,8 +5,6 @@ In addition, `ConfigDir.load` validates every config that a test loads, and `tes
 validates every example in the documentation.
 """
 
-from __future__ import annotations
-
 import json
 import tomllib
 from dataclasses import fields

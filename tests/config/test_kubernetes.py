@@ -1,7 +1,5 @@
 """The warning about a bearer token that would be sent to Kubernetes without TLS."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

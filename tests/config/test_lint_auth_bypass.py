@@ -1,7 +1,5 @@
 """Warnings about guards that can be bypassed, where nginx would also cover `/admin.php`."""
 
-from __future__ import annotations
-
 import pytest
 
 from config.harness import SMALLEST, ConfigDir

@@ -1,7 +1,5 @@
 """The errors and warnings for routes that take requests from a route that protects them."""
 
-from __future__ import annotations
-
 import pytest
 
 from config.harness import SMALLEST, ConfigDir

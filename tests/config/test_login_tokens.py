@@ -1,7 +1,5 @@
 """Tokens whose backends could issue any identity, or would get a health check's credentials."""
 
-from __future__ import annotations
-
 import pytest
 
 from config.harness import ConfigDir

@@ -1,7 +1,5 @@
 """Validation of a route's `header`, `cookie`, `query` and `method`, and the warnings that use them."""
 
-from __future__ import annotations
-
 import pytest
 
 from config.harness import SMALLEST, ConfigDir

@@ -1,7 +1,5 @@
 """A value that is well-formed, but cannot do what its author meant, is refused with its cause."""
 
-from __future__ import annotations
-
 import pytest
 
 from config.harness import SMALLEST, ConfigDir

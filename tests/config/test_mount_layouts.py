@@ -6,8 +6,6 @@ URL reaches. With the rule, no URL may reach the same script and page as a URL t
 `e2e/php/test_symfony_layouts.py` asks a real framework instead.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import product
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`lb check` promptly reports an unusable file path in the config, whatever it points to."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Each oidc entry needs a callback that can finish its login, and must not leak a shared session."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`importance` and `limits.automatic` reach the workers, and rollouts with them need feature level 3."""
 
-from __future__ import annotations
-
 import pytest
 
 from config.harness import ConfigDir

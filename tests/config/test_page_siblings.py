@@ -1,7 +1,5 @@
 """`lb check` names the public files in which a site generator repeats a protected page."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

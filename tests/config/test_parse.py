@@ -1,7 +1,5 @@
 """The forked parser process returns the same result as `load`."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

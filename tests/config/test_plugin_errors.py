@@ -1,7 +1,5 @@
 """Errors in plugin settings name their key, mask only secrets, and are all reported in one run."""
 
-from __future__ import annotations
-
 import pytest
 
 from config.harness import SMALLEST, ConfigDir

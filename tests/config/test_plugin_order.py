@@ -1,7 +1,5 @@
 """Logins and access rules that cannot work together are config errors, and rules count as protection."""
 
-from __future__ import annotations
-
 import pytest
 
 from config.harness import ConfigDir

@@ -1,7 +1,5 @@
 """Plugin code and secrets in a config are passed between processes but never displayed."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The dump for `lb config diff` omits unused keys, and still describes the same config."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import orjson

@@ -1,7 +1,5 @@
 """The format of a `trusted_proxies_file`."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.config.files.list_files import LIST_BYTES_MAX, LIST_NETWORKS_MAX, parse_proxy_list

@@ -1,7 +1,5 @@
 """The listener keys for a proxy in front, from the config file to `lb explain` and the plugins."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Config excerpts show the mistake and harmless values, but no secrets."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

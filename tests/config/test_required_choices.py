@@ -1,7 +1,5 @@
 """Settings that have no safe default, and so must be written."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

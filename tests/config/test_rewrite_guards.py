@@ -1,7 +1,5 @@
 """A `rewrite` gives no protected page of an HTTP backend a second URL, and refuses no other page."""
 
-from __future__ import annotations
-
 import pytest
 
 from config.guarded_site import GuardedSite

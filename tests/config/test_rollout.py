@@ -1,7 +1,5 @@
 """A rolled-out config replaces most of the local config file."""
 
-from __future__ import annotations
-
 import tomllib
 
 import pytest

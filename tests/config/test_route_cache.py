@@ -1,7 +1,5 @@
 """Validation of a route's cache settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Files as people save them give the same config as clean ones, or an error that names the cause."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

@@ -1,7 +1,5 @@
 """Which routes' rules apply to the pages of a script, and which belong to an unrelated application."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

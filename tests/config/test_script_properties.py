@@ -5,8 +5,6 @@ The oracle shares no code with Accord. It has its own router, rewrites and choic
 a framework whose `index.php` selects the page by the path info, or else by the path.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator

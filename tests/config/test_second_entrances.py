@@ -1,7 +1,5 @@
 """A split, a second mount or a second site is no way around a path rule."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

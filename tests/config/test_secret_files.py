@@ -1,7 +1,5 @@
 """Every secret has a `_file` form, which behaves in plugins as it does in the core sections."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Other spellings, routes and listeners through which a request could avoid the rules of a site."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

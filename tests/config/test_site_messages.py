@@ -1,7 +1,5 @@
 """Changes and warnings name the keys of a site, and not the tables that it generates."""
 
-from __future__ import annotations
-
 import pytest
 import trustme
 

@@ -1,7 +1,5 @@
 """Adding a route to a site never removes access control or `deny`, unless the route says so."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import Any
 

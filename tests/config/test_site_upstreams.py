@@ -1,7 +1,5 @@
 """A site, or a site's route with its own backends, accepts the keys of an upstream."""
 
-from __future__ import annotations
-
 import tomllib
 
 import pytest

@@ -1,7 +1,5 @@
 """What sites expand into, and the errors that keep a route from bypassing a site's protection."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Mapping
 from textwrap import dedent

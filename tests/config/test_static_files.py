@@ -1,7 +1,5 @@
 """Static file routes: valid key combinations, and files that are never served."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -5,8 +5,6 @@ The oracle shares no code with Accord. It has its own router and rewrites, and i
 target by trying every short URL.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field

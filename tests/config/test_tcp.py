@@ -1,7 +1,5 @@
 """Errors and warnings for TCP listeners and passthrough routes."""
 
-from __future__ import annotations
-
 import pytest
 import trustme
 

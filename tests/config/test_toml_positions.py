@@ -1,7 +1,5 @@
 """The position scanner finds the same keys and values as tomli, at the right locations."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import suppress

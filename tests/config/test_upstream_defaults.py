@@ -1,7 +1,5 @@
 """Default settings shared by all upstreams."""
 
-from __future__ import annotations
-
 from config.harness import ConfigDir
 from lb.config.display.diff import diff
 from lb.config.sections.schema import Config

@@ -1,7 +1,5 @@
 """Accepted values, rejected values and round trips for each config value type."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

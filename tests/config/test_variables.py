@@ -1,7 +1,5 @@
 """An empty variable never widens a route, and no error shows a variable's value."""
 
-from __future__ import annotations
-
 import pytest
 
 from config.harness import SMALLEST, ConfigDir

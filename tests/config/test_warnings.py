@@ -1,7 +1,5 @@
 """The replacement that an error suggests is valid and has the intended meaning."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

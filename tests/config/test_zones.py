@@ -1,7 +1,5 @@
 """`[zones]` and `instance.zone`: which zone an address and an instance are in."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Network
 from itertools import combinations
 

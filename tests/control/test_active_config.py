@@ -1,7 +1,5 @@
 """The active config and its generations."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from lb.config.load import load

@@ -1,7 +1,5 @@
 """The audit log has a line for every kind of write."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Differences that raise no alarm must still appear in the status or in each reload."""
 
-from __future__ import annotations
-
 from lb.control.reload.backend_differences import find_differences, replaced_list_warnings
 from lb.edits.file_edits import AppliedRecord, FileUpstreams, ListSource, LoadedLists
 from lb.registry.commands import Restore, SyncFile

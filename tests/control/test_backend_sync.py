@@ -1,7 +1,5 @@
 """The last-applied config makes each edit apply once, whenever the machine crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

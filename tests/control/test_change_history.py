@@ -1,7 +1,5 @@
 """The change history: readable, kept across restarts, and undone with one request."""
 
-from __future__ import annotations
-
 import io
 import json
 import tracemalloc

@@ -1,7 +1,5 @@
 """A restarted member must not give its workers a cookie secret that was replaced meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from pathlib import Path

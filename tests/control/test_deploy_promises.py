@@ -1,7 +1,5 @@
 """The promises of `lb deploy`, in seeded scenarios with a simulated clock. See `control.deploy_model`."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """When the leader releases the old version of a deploy, and what it then reports."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import astuple, replace
 from math import inf

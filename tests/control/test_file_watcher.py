@@ -1,7 +1,5 @@
 """How the config watcher detects and classifies changes on disk."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from hashlib import sha256

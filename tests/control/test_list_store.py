@@ -1,7 +1,5 @@
 """When the controller applies a changed file of addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

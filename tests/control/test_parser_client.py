@@ -1,7 +1,5 @@
 """The controller parses configs in one child process, which is replaced if it dies."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

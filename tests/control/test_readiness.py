@@ -1,7 +1,5 @@
 """An instance that cannot reach its backends becomes unready, but never all instances at once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A live split ends when the config file changes its route, and not before."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

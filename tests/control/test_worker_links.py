@@ -1,7 +1,5 @@
 """Which workers are replaced when a stream to a worker ends."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any, cast

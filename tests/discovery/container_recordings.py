@@ -1,7 +1,5 @@
 """The recordings that `record_containers` made of real daemons, and what each step must result in."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

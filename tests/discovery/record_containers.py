@@ -7,8 +7,6 @@ For each step, the recording has the events that the step caused, and the list a
 containers afterwards. Fields that describe storage and resource limits are left out.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Resolved addresses survive a restart, and unreadable saved data is ignored."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The controller follows a container's name. It runs with dnspython on a simulated clock and network."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A temporary failure to import dnspython or to read a system file does not outlast its cause."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from typing import NoReturn

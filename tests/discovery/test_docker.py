@@ -1,7 +1,5 @@
 """Which containers are backends, according to events and details that real daemons produced."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A container does not get another one's requests through the labels of its image."""
 
-from __future__ import annotations
-
 from itertools import permutations
 from typing import Any, NamedTuple
 

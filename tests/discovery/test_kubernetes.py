@@ -1,7 +1,5 @@
 """Kubernetes discovery: parsing and watching EndpointSlices."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncGenerator, AsyncIterator

@@ -1,7 +1,5 @@
 """The networks that stand for a machine or a zone."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import pytest

@@ -5,8 +5,6 @@ Run the README's first commands on a real cluster, and save the session as an an
 site and addresses work as written. Pebble replaces Let's Encrypt, and the deploy has shorter steps.
 """
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import os

@@ -5,8 +5,6 @@ The image uses only CSS animations, because GitHub does not run scripts in image
 animations, or if the reader prefers reduced motion, it shows the whole session.
 """
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass

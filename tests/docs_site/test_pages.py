@@ -1,7 +1,5 @@
 """The documentation stays short, its anchors exist, and its examples use sites."""
 
-from __future__ import annotations
-
 import functools
 import re
 import tomllib

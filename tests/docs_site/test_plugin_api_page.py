@@ -1,7 +1,5 @@
 """The plugin API reference matches the code."""
 
-from __future__ import annotations
-
 import pytest
 
 import lb.plugin

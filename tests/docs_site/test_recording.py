@@ -1,7 +1,5 @@
 """The README's first commands work on a real cluster, and its recording shows them."""
 
-from __future__ import annotations
-
 import html
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The documentation site's search, in a real browser, finds the right page first."""
 
-from __future__ import annotations
-
 import subprocess
 import tomllib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The metrics and access log references are current, and describe every value that the code has."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import get_args

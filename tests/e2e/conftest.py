@@ -1,7 +1,5 @@
 """Fixtures for daemons and backends, which are cleaned up even if a test fails."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The cluster of `test_late_commits`, with whole config files, for the tests of undone commands."""
 
-from __future__ import annotations
-
 import json
 from functools import lru_cache
 from types import SimpleNamespace

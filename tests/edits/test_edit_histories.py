@@ -5,8 +5,6 @@ Random histories of edits, renames, commands, starts and missed reloads on three
 not use `lb.edits`, except to check that `lb config diff` predicts each reload.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from functools import lru_cache

@@ -7,8 +7,6 @@ which member is behind does not depend on the versions that the code compares.
 `test_late_commits.py` adds deploys and drains to these histories.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from contextlib import nullcontext, suppress

@@ -1,7 +1,5 @@
 """`lb config diff` tells routes apart although the instance hides the values of their conditions."""
 
-from __future__ import annotations
-
 import pytest
 
 from edits.site_cluster import backends, load_text, site

@@ -5,8 +5,6 @@ A team deploys, rolls back, drains and commits, while its pipeline applies the c
 order. `Team` has its own idea of which addresses are retired or drained, and checks every member's traffic.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A start that renames a site does not end its maintenance mode."""
 
-from __future__ import annotations
-
 import pytest
 
 from edits.site_cluster import SiteCluster, backends, site

@@ -1,7 +1,5 @@
 """An edit of only new servers replaces the deployed backends, and a rollback restores what it found."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

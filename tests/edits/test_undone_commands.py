@@ -1,7 +1,5 @@
 """Which edits are refused because they undo a command. `test_edit_histories` tests the rule as a property."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """FastCGI records, request variables and CGI responses."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from io import BytesIO
 from itertools import pairwise

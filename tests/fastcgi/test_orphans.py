@@ -1,7 +1,5 @@
 """How long a TCP connection to a script stays open after its request has ended."""
 
-from __future__ import annotations
-
 import select
 import socket
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A script's response must not wait for a client that has used up its share of the buffers."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -12,8 +12,6 @@ By default, the servers use free loopback ports. Each server runs in the network
 thread that starts it, so with `hosts` and `host` they can also serve other namespaces.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import ssl

@@ -1,7 +1,5 @@
 """Processes that attack a local instance, for the tests and the benchmarks."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

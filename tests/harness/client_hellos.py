@@ -1,7 +1,5 @@
 """TLS ClientHello messages for tests: real ones from OpenSSL, and hand-built ones."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 

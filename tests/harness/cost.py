@@ -1,7 +1,5 @@
 """Measures CPU time in a way that holds on a busy machine."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

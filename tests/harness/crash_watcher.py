@@ -1,7 +1,5 @@
 """Finds crashes and tracebacks in the output of the processes that tests start. See `crashes`."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -10,8 +10,6 @@ A process that the test has killed with `os.kill` does not count. Any other cras
 A run with a crash exits with `EXIT_CRASHED`, for which the Makefile does not rerun the failed tests.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

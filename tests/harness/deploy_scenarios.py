@@ -5,8 +5,6 @@ Seeded scenarios of a deploy in a cluster of three, and the promises that each o
 plays it with real daemons. The checks use only what clients, backends and a pipeline could observe.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections import defaultdict

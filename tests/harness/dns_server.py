@@ -1,7 +1,5 @@
 """A loopback DNS server with modifiable records, which logs the queries that it receives."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections import Counter

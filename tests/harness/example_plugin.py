@@ -1,7 +1,5 @@
 """The example plugin `maintenance`. Unlike the built-in plugins, it has a `PublicFile` setting."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 MAINTENANCE_PLUGIN = Path(__file__).parents[2] / "examples/maintenance-flag/plugins/maintenance.py"

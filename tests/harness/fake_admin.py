@@ -1,7 +1,5 @@
 """A scripted admin API, for responses that a real one rarely returns."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import ssl

@@ -1,7 +1,5 @@
 """Runs one check over many pages, keys or commands as a single test."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """Reads one section of a guide, so that a test depends only on the examples that it runs."""
 
-from __future__ import annotations
-
 import re
 
 from harness.daemons.daemon import ROOT

@@ -1,7 +1,5 @@
 """Thousands of certificates, and a config that serves them. A benchmark uses this too."""
 
-from __future__ import annotations
-
 import os
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -6,8 +6,6 @@ A test declares them, and whether it needs root, with a marker that `harness.sui
     @pytest.mark.needs("nginx", "root")
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

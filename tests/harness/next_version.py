@@ -1,7 +1,5 @@
 """Simulates the next version, which has one more feature level and introduces locks."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

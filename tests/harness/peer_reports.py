@@ -1,7 +1,5 @@
 """Builds the reports that other cluster members send."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The ways in which routes can mount one tree of PHP scripts, which must be in the current directory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import product
 from pathlib import Path

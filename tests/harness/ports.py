@@ -1,7 +1,5 @@
 """Free loopback ports, for the tests and the benchmarks. This module imports nothing from Accord."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

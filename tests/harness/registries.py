@@ -1,7 +1,5 @@
 """Registries that follow the rules of a new cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

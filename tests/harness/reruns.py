@@ -4,8 +4,6 @@ A pytest plugin that records the failed tests that the Makefile runs again, and 
 A test that passes only on its rerun has a race. The reruns of one `make` or `.ci/run` share a record.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ A pytest plugin that fails a skipped test if STRICT=1 is set, unless `ALLOWED` l
 A skipped test has shown nothing, but pytest exits with 0 even if it has skipped every test.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Generator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Stand-ins for single sign-on: a small server, an OpenID provider, and a client that keeps cookies."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json

@@ -4,8 +4,6 @@ Real external stores from Debian's packages, started on free loopback ports and 
 Their data is in the test's directory. The packages' system services are not touched.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import socket

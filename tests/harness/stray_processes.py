@@ -6,8 +6,6 @@ Parallel workers and other test runs therefore never see each other's processes.
 overwrites its environment, as nginx does, is not found in this way.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

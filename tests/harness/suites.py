@@ -17,8 +17,6 @@ A test of `quick` fails if it looks for a system program, so that `make test` ke
 PYTEST_DONT_REWRITE, because conftest.py imports this module before pytest loads it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator
 from functools import cache

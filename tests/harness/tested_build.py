@@ -1,7 +1,5 @@
 """The location of the build that is being tested, which every process that a test starts must use."""
 
-from __future__ import annotations
-
 import json
 import sys
 from importlib.metadata import distributions

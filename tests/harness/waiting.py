@@ -1,7 +1,5 @@
 """Waiting for a condition with a deadline, which tests do instead of sleeping for a fixed time."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import time

@@ -1,7 +1,5 @@
 """A webhook receiver that records Accord's notifications."""
 
-from __future__ import annotations
-
 import json
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer

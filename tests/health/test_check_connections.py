@@ -1,7 +1,5 @@
 """A health check as a connection of its own: transport, request, send and expect, and its secrets."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """One unanswered query or bad record neither stops nor delays the rest of a lookup."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager

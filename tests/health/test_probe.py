@@ -1,7 +1,5 @@
 """A single health probe over real sockets: results and failure reasons."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """The "redis" health check, against real Redis servers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

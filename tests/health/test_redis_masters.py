@@ -1,7 +1,5 @@
 """Which of several Redis masters pass, given the order in which their roles changed."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The fast-path header parser must agree with the full parser."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Sequence

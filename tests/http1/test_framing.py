@@ -1,7 +1,5 @@
 """Body framing in `lb.http1.framing`, with the input split at arbitrary points."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

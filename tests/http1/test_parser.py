@@ -1,7 +1,5 @@
 """Parsing headers with `lb.http1.parser`, and rewriting them with `forwarding`."""
 
-from __future__ import annotations
-
 import h11
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """A blocking HTTP/2 client and backend built on `h2`, which share no code with Accord."""
 
-from __future__ import annotations
-
 import socket
 from collections import defaultdict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Which failures count against a backend, for each client and backend protocol."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable

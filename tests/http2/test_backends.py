@@ -1,7 +1,5 @@
 """HTTP/2 backends: connection sharing, GOAWAY, retries and flow control."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A browser loads a page with 100 images over HTTP/2."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The HTTP/2 memory budget and the limits of one connection, without sockets or clocks."""
 
-from __future__ import annotations
-
 import gc
 import random
 import tracemalloc

@@ -1,7 +1,5 @@
 """What HTTP/2 clients can make a worker hold, and for how long, tested with a small budget."""
 
-from __future__ import annotations
-
 import random
 import socket
 import tracemalloc

@@ -1,7 +1,5 @@
 """HTTP/2 clients: translation to HTTP/1.1, flow control, errors and shutdown."""
 
-from __future__ import annotations
-
 import subprocess
 import threading
 from collections.abc import Iterator

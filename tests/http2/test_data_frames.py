@@ -1,7 +1,5 @@
 """How bodies are divided into DATA frames, and which frame ends a stream."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from h2.config import H2Configuration

@@ -1,7 +1,5 @@
 """A client's own deadline ejects no backend, and a broken backend is ejected in spite of it."""
 
-from __future__ import annotations
-
 from math import inf
 from time import monotonic
 

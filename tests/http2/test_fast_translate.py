@@ -1,7 +1,5 @@
 """The fast conversion of HTTP/2 messages must agree with the conversion through HTTP/1.1 text."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import product

@@ -1,7 +1,5 @@
 """Frame floods close the attacker's connection, are counted, and affect no other client."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from collections.abc import Callable, Iterator

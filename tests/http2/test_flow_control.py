@@ -1,7 +1,5 @@
 """Flow-control window growth and accounting, between two instances of Accord's engine."""
 
-from __future__ import annotations
-
 import pytest
 
 from http2.harness import frame

@@ -1,7 +1,5 @@
 """Draining clients that abort in-flight requests at any GOAWAY: httpx and other `h2` users."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

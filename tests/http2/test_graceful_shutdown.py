@@ -1,7 +1,5 @@
 """The steps of a graceful shutdown, without a connection. test_goaway.py tests them with real clients."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.http2.graceful_shutdown import PYTHON_H2_SETTINGS, GracefulShutdown, ShutdownAction

@@ -1,7 +1,5 @@
 """gRPC through Accord: `grpcio` on both sides, with no generated code."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from ast import literal_eval

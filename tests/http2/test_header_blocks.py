@@ -1,7 +1,5 @@
 """The memory that a header block takes depends on the header limits, not on the block's size."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 

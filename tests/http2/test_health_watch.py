@@ -1,7 +1,5 @@
 """gRPC health Watch calls are moved to a healthy backend."""
 
-from __future__ import annotations
-
 import json
 import queue
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Accord's HPACK implementation, checked against the `hpack` package."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from itertools import product

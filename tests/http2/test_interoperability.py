@@ -1,7 +1,5 @@
 """Randomised test of Accord's HTTP/2 engine against `h2`, as both client and server."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What ends a long gRPC call: silence, a frozen backend, or its age."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import replace
 from time import monotonic

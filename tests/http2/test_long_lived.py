@@ -1,7 +1,5 @@
 """Which slow responses are exempt from timeouts, for each client and backend protocol."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

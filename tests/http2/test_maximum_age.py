@@ -1,7 +1,5 @@
 """The maximum age of HTTP/2 client connections and of WebSockets."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

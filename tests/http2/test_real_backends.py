@@ -1,7 +1,5 @@
 """nginx and HAProxy have limits that they do not advertise, and enforce by closing the connection."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

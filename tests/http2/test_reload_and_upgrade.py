@@ -1,7 +1,5 @@
 """Reloads, upgrades and worker crashes while clients keep HTTP/2 connections open."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """On a shared HTTP/2 backend connection, one client or fault does not affect other clients."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections import Counter

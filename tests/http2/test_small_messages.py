@@ -1,7 +1,5 @@
 """The shortcuts for small request bodies and for cached responses change nothing that a peer can see."""
 
-from __future__ import annotations
-
 import pytest
 from h2.settings import SettingCodes
 

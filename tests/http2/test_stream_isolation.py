@@ -1,7 +1,5 @@
 """A protocol error on one stream does not affect other streams on the same connection."""
 
-from __future__ import annotations
-
 import queue
 import socket
 import struct

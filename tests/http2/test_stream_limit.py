@@ -1,7 +1,5 @@
 """A listener's `limits.concurrent_streams`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The token bucket that limits a client's control frames and resets."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.http2.token_bucket import TokenBucket

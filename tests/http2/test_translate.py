@@ -1,7 +1,5 @@
 """HTTP/2 headers either map to exactly one HTTP/1.1 message or are rejected."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.errors import BackendError, ClientError

@@ -1,7 +1,5 @@
 """What one client makes a trusted proxy or a backend send does not end their shared HTTP/2 connection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A request that could make a backend end an HTTP/2 connection does not share that connection."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

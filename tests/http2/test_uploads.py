@@ -1,7 +1,5 @@
 """Flow control limits the memory used by many concurrent uploads that wait for a backend."""
 
-from __future__ import annotations
-
 import subprocess
 import threading
 from contextlib import ExitStack, suppress

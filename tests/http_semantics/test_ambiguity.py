@@ -1,7 +1,5 @@
 """Which route an ambiguous request gets, and which path its backend receives."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, Final
 

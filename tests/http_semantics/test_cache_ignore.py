@@ -1,7 +1,5 @@
 """Removal of ignored cookies and query parameters."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.http.caching.cache_ignore import PARAMETERS_MAX, CookieAndQueryFilter

@@ -1,7 +1,5 @@
 """Cacheability, freshness and variants: RFC 9111, with stricter rules."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.http.caching.cache_policy import (

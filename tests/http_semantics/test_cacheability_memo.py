@@ -1,7 +1,5 @@
 """A remembered verdict on storing a response is the one that a full examination would give."""
 
-from __future__ import annotations
-
 import re
 from itertools import combinations, product
 from pathlib import Path

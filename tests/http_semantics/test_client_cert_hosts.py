@@ -1,7 +1,5 @@
 """The server names for which a listener asks for a client certificate."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Determining the client address from headers that only trusted proxies may set."""
 
-from __future__ import annotations
-
 from itertools import permutations, product
 from typing import Any
 

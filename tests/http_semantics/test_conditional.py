@@ -1,7 +1,5 @@
 """Conditional and range requests for responses that the proxy serves: RFC 9110, 13 and 14."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from email.utils import formatdate
 

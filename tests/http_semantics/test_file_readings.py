@@ -1,7 +1,5 @@
 """A rule for a file also covers the other paths under which a backend may serve that file."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

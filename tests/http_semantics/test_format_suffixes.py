@@ -1,7 +1,5 @@
 """An access rule for a page also covers that page with a format suffix."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Which headers claim an identity, and what they claim."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.http.header_policy import is_identity_header, is_url_override_header, is_user_identity_header

@@ -1,7 +1,5 @@
 """`Headers` behaves like a plain list of names and values, despite its name mask and line index."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

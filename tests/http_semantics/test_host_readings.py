@@ -1,7 +1,5 @@
 """Each kind of unusual host is recognised, and an ordinary host has no other readings."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.http.routes.host_patterns import is_in_domain, patterns_that_cover, wildcard_for

@@ -1,7 +1,5 @@
 """Which files an `.htaccess` file denies, and which directories of a project are public."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

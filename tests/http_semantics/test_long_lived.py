@@ -1,7 +1,5 @@
 """Detecting responses that may be slow to start or may pause, by headers and by path."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.http.long_lived import is_long_poll, is_streaming

@@ -1,7 +1,5 @@
 """Protection ignores letter case and a final slash, although routing does not."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """How the protection and the destinations of two routes compare."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Spellings of a name that backends treat as one name cannot avoid a protecting route."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

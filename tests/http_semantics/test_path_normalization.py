@@ -1,7 +1,5 @@
 """Path normalization, which prevents alternative spellings from bypassing rules."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, reject, settings
 from hypothesis import strategies as st

@@ -5,8 +5,6 @@ The backends here are models that share no code with `lb.http.paths`. Each is a 
 on which servers differ, and starts from the path that Accord forwards.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress

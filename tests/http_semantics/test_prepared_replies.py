@@ -1,7 +1,5 @@
 """A reply that is prepared once gives each request the bytes that a new one would."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from dataclasses import FrozenInstanceError

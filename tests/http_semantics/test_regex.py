@@ -1,7 +1,5 @@
 """A regular expression for paths matches all that it matches in a backtracking engine, or is rejected."""
 
-from __future__ import annotations
-
 import re
 import warnings
 

@@ -1,7 +1,5 @@
 """A private address gives no access to the public clients whom it relays."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """A response is continued only with bytes of the same version."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.http.caching.resumption import offset_in_version, request_lines_for_rest, strong_validator

@@ -1,7 +1,5 @@
 """How the Retry-After of Accord's own errors grows."""
 
-from __future__ import annotations
-
 from lb.http.retry_after import OUTAGE_GAP_MAX_S, outage_start, retry_after_s
 
 

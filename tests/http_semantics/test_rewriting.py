@@ -1,7 +1,5 @@
 """A rewrite rule changes only what it says, and gets the normalised result of the rule before it."""
 
-from __future__ import annotations
-
 from urllib.parse import parse_qsl, unquote
 
 import pytest

@@ -1,7 +1,5 @@
 """What the route tables prepare in advance, so that most requests need fewer lookups."""
 
-from __future__ import annotations
-
 import pytest
 
 from http_semantics.access.routes import HOST, WEB, deny, path_table

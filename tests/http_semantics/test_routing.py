@@ -1,7 +1,5 @@
 """Matching requests to routes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from itertools import permutations

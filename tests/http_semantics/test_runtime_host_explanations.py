@@ -1,7 +1,5 @@
 """How `lb explain` describes the routes of a site that accepts host names at runtime."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.http.routes.route_explanation import explain_route

@@ -1,7 +1,5 @@
 """Route selection by TLS server name."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.http.routes.sni_routing import build_sni_routers

@@ -1,7 +1,5 @@
 """Accept-Encoding negotiation for static files, and the rules for their paths."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.http.files.static_paths import accepted_precompressed_encodings, is_hidden, wants_fallback_page

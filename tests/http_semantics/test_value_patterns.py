@@ -1,7 +1,5 @@
 """Patterns for the values of headers, cookies and query parameters."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl

@@ -1,7 +1,5 @@
 """WebSocket frame boundaries are tracked however the input is split."""
 
-from __future__ import annotations
-
 from time import process_time
 
 from hypothesis import given

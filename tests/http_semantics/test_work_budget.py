@@ -1,7 +1,5 @@
 """All readings of a request share one budget, which ordinary requests do not reach."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace

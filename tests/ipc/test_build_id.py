@@ -1,7 +1,5 @@
 """The build ID identifies the package's source, and follows changes on disk."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Callable

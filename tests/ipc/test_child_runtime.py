@@ -1,7 +1,5 @@
 """A child's end of the supervisor channel."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.ipc import child_runtime

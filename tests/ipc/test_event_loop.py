@@ -1,7 +1,5 @@
 """A cancelled TLS connect logs nothing and leaks no socket, and an IP address needs no resolver."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

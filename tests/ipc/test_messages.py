@@ -1,7 +1,5 @@
 """Process messages are fully typed, survive their encoding, and keep the upgrade protocol stable."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import MISSING, fields, is_dataclass

@@ -1,7 +1,5 @@
 """Upstreams with equal TLS settings share a context, and no others do."""
 
-from __future__ import annotations
-
 import ssl
 import subprocess
 import weakref

@@ -1,7 +1,5 @@
 """The ClientHello parser: real and hand-built messages, and fuzzing against OpenSSL."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The workers' DNS messages agree with dnspython, and nothing else is taken for a response."""
 
-from __future__ import annotations
-
 import ipaddress
 
 import dns.message

@@ -1,7 +1,5 @@
 """Which transfers keep a slot on a full listener after the backend has stopped sending."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.net.half_close import TransferProgress

@@ -1,7 +1,5 @@
 """Every spelling of an endpoint that leads to a listening socket is recognised."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """The format of a `deny_file` or an `allow_file`, and lookups in its packed form."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from ipaddress import IPv4Network, IPv6Network, ip_address
 

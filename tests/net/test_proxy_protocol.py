@@ -1,7 +1,5 @@
 """Reading and writing PROXY protocol headers: complete, partial and invalid."""
 
-from __future__ import annotations
-
 import struct
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Which certificates TLS contexts trust, regardless of Python's defaults."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import ssl

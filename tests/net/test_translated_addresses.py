@@ -1,7 +1,5 @@
 """Which IPv6 addresses count as the IPv4 client that they embed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

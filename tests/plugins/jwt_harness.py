@@ -1,7 +1,5 @@
 """Tokens and keys of all types for the jwt tests."""
 
-from __future__ import annotations
-
 import base64
 import importlib
 import json

@@ -1,7 +1,5 @@
 """A fake provider and a fake browser for the tests of the oidc plugin."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Access rules, and the reduction of claims to what the rules need."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

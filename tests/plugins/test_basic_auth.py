@@ -1,7 +1,5 @@
 """basic_auth: authentication, hashing cost and malformed credentials."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

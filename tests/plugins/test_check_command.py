@@ -1,7 +1,5 @@
 """`lb plugin test` exercises every built-in plugin, including those that open connections."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """cors: allowed origins, preflight requests and response headers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit

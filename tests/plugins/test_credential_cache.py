@@ -1,7 +1,5 @@
 """`CredentialCache` is bounded, fair, and never returns an expired or replaced value."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

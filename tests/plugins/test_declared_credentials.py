@@ -1,7 +1,5 @@
 """The headers and cookies that the built-in authentication plugins declare."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from lb.testing import make

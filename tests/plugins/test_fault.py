@@ -1,7 +1,5 @@
 """fault: injected errors and delays, at the configured rate."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A plugin can observe a body without modifying it."""
 
-from __future__ import annotations
-
 import asyncio
 
 from lb.plugin import Plugin, Reply, Request

@@ -1,7 +1,5 @@
 """headers: setting, appending, removing and renaming request and response headers."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """ip_filter: allowing and denying client addresses."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, IPv4Network, IPv6Address
 from itertools import product
 from pathlib import Path

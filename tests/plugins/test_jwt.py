@@ -1,7 +1,5 @@
 """jwt: token validation, caching and the claims passed to the backend."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import json

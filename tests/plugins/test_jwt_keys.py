@@ -1,7 +1,5 @@
 """jwt: loading keys from files and URLs, and handling invalid keys."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

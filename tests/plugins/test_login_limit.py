@@ -1,7 +1,5 @@
 """login_limit: its settings, its responses, and what it tells the other members."""
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64encode
 from pathlib import Path

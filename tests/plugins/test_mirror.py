@@ -1,7 +1,5 @@
 """mirror: the contents of mirrored requests, and isolation from the original request."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import socket

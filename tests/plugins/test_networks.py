@@ -1,7 +1,5 @@
 """Matching client addresses against a list of networks."""
 
-from __future__ import annotations
-
 import time
 from ipaddress import IPv4Address, IPv4Network
 

@@ -1,7 +1,5 @@
 """oidc: which of the client's own credentials reach the backend."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

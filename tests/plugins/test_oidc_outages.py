@@ -1,7 +1,5 @@
 """oidc: what a client is told while the provider is down."""
 
-from __future__ import annotations
-
 from lb.testing import FakeContext
 from plugins.oidc_harness import Provider, browsing
 

@@ -1,7 +1,5 @@
 """How a plugin declares its config options."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, fields
 from pathlib import Path

@@ -1,7 +1,5 @@
 """redirect: target URLs and protection against open redirects."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from urllib.parse import urljoin, urlsplit

@@ -1,7 +1,5 @@
 """request_id: generating request IDs and accepting them from clients."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

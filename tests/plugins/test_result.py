@@ -1,7 +1,5 @@
 """The proxy's shortcut for creating a `Result` is indistinguishable from the constructor."""
 
-from __future__ import annotations
-
 from dataclasses import FrozenInstanceError
 
 import pytest

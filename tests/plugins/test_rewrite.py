@@ -1,7 +1,5 @@
 """rewrite: changing the path and host sent to the backend."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A plugin does not connect to the previous address of a container, which another one may have received."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable

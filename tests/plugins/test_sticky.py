@@ -1,7 +1,5 @@
 """sticky: a client stays with its backend but cannot choose one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """`lb plugin test` runs plugin tests without pytest, and never passes a test that did not run."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """A worker unloads unused plugins while its threads import other modules."""
 
-from __future__ import annotations
-
 import sys
 from types import ModuleType
 

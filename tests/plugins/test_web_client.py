@@ -1,7 +1,5 @@
 """The HTTP client that plugins use to call other services."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import ssl

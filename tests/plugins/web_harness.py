@@ -1,7 +1,5 @@
 """A real HTTP server on the test's event loop, for plugins that make requests."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Reads the project's Python files and their imports, for the checks of the architecture."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from dataclasses import dataclass

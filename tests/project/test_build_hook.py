@@ -1,7 +1,5 @@
 """The build hook checks its lists of modules, announces compiling, and passes each flag once."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from importlib.util import module_from_spec, spec_from_file_location

@@ -1,7 +1,5 @@
 """The work per request stays at its recorded values. See bench/bytecodes.py."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

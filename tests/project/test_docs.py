@@ -1,7 +1,5 @@
 """The documentation is accurate: links resolve and examples are valid."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

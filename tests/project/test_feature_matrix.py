@@ -1,7 +1,5 @@
 """Each cell of `feature_matrix.toml` names tests that exist, or gives a reason why it needs none."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The markers select and fail the right tests, so does `for_each`, and leaked processes are found."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Config keys, plugin settings, metrics and log fields follow "How keys are named" in the reference."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """An install from a lock file never resolves anything, and it notices an incomplete lock file."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

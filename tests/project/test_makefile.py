@@ -1,7 +1,5 @@
 """The Makefiles, and the script that installs system packages for them."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The tool for mutation tests, in tools/mutation."""
 
-from __future__ import annotations
-
 import ast
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The tests that `promises/*.txt` name exist, and run on the compiled build."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

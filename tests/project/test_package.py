@@ -1,7 +1,5 @@
 """The wheel contains the whole package and runs once installed."""
 
-from __future__ import annotations
-
 import os
 import re
 import runpy

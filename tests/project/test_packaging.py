@@ -1,7 +1,5 @@
 """Packaging files: their configs are valid, and their probes use addresses that Accord serves."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -6,8 +6,6 @@ generated from the pattern itself: the beginning of a string that it matches, th
 string repeated, then a character that makes the match fail.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import importlib.util

@@ -1,7 +1,5 @@
 """The GitHub workflows, and the make targets that sign and publish a release."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

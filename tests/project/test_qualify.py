@@ -1,7 +1,5 @@
 """The qualification and the release build repeat only what has not passed on the current code."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

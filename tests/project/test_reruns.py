@@ -1,7 +1,5 @@
 """A run names the tests that it repeats, and fails if there are too many. See `harness.reruns`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """With STRICT=1, a skipped test fails the run unless its skip is listed. See `harness.skips`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

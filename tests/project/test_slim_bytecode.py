@@ -1,7 +1,5 @@
 """The bundle's bytecode keeps its assertions, and the docstrings that Accord shows."""
 
-from __future__ import annotations
-
 import compileall
 import marshal
 import runpy

@@ -1,7 +1,5 @@
 """Each thing has one name, and the documentation has one spelling."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Access log output failures never affect requests and lose as few lines as possible."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """Choosing memory or disk to buffer data for slow clients, within limits."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from math import nextafter

@@ -1,7 +1,5 @@
 """The disk cache's files stay within their limit, whichever worker writes, reads or loses them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

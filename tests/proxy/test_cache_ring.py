@@ -1,7 +1,5 @@
 """The shared ring returns a record exactly as it was stored or not at all, whatever other workers do."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A worker's own cache memory, and its behavior when no space can be freed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from time import monotonic
 

@@ -1,7 +1,5 @@
 """A worker's child upstreams, one for each host name that has its own backends."""
 
-from __future__ import annotations
-
 from time import monotonic
 
 from lb.model import AccessLog, Endpoint, Health, RuntimeHostConfig, RuntimeSite, Upstream, WorkerConfig

@@ -1,7 +1,5 @@
 """The deadline timer sleeps while a worker has no connections, and wakes up for the first one."""
 
-from __future__ import annotations
-
 import asyncio
 
 from lb.proxy.sockets.deadlines import NEVER, SLEEP_TICKS, TICK_S, DeadlineTimer

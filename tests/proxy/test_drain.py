@@ -1,7 +1,5 @@
 """A draining worker loses no requests and closes client connections gradually."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from contextlib import ExitStack

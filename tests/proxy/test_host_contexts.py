@@ -1,7 +1,5 @@
 """A worker's cache of the certificates of runtime host names."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Learning a backend's idle timeout from its closes: `lb.proxy.backends.idle_estimator`."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """The cost of a config update in a worker when an upstream has many endpoints."""
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import random

@@ -1,7 +1,5 @@
 """Metric series are added and removed with the config."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """An outlier probe runs no FastCGI script that a client can choose."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.http.files.script_call import ScriptCall

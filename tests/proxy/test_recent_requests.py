@@ -1,7 +1,5 @@
 """A worker's history of recent requests."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

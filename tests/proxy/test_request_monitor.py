@@ -1,7 +1,5 @@
 """A worker's slow requests, and its buffers for `lb tail`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import mmap

@@ -1,7 +1,5 @@
 """The functions that inspect a transport's socket also accept one that has just been closed."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

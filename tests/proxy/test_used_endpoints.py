@@ -1,7 +1,5 @@
 """The gauges of a backend, which a tick publishes only for the endpoints that are in use."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 

@@ -9,8 +9,6 @@ The libraries are not instrumented, but their allocations and their calls of `me
 TLS draws its own random numbers, so a seed may need several attempts to repeat a failure.
 """
 
-from __future__ import annotations
-
 import argparse
 import faulthandler
 import logging

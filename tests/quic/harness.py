@@ -1,7 +1,5 @@
 """An in-process proxy with HTTP/3, and a blocking client for it."""
 
-from __future__ import annotations
-
 import os
 import select
 import socket

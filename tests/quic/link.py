@@ -1,7 +1,5 @@
 """The binding and a client, connected in memory and on a simulated clock."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

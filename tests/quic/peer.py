@@ -1,7 +1,5 @@
 """An HTTP/3 client without I/O that can break the rules. It uses aioquic's QUIC and writes its own frames."""
 
-from __future__ import annotations
-
 import ssl
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """HTTP/3 is no way around the limits, blocks and settings that apply to a listener's TCP clients."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from time import monotonic, time
 

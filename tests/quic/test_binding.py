@@ -1,7 +1,5 @@
 """The binding keeps its buffers for as long as the libraries need them, and survives being misused."""
 
-from __future__ import annotations
-
 import pytest
 
 from quic.fuzzer import run_one

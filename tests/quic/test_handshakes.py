@@ -1,7 +1,5 @@
 """Datagrams from clients that have not proven their address cost little, and cannot be aimed at others."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from dataclasses import replace

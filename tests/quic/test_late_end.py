@@ -1,7 +1,5 @@
 """Whether a request has a body does not depend on the packet in which its stream ends."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.wire.overload import Backlog

@@ -1,7 +1,5 @@
 """HTTP/3 clients take turns like all others. `tests/wire/limits/test_shedding.py` has the details."""
 
-from __future__ import annotations
-
 from time import monotonic_ns
 
 import pytest

@@ -1,7 +1,5 @@
 """Responses arrive whatever packet size the path to the client allows."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.wire.proxy import Connection

@@ -1,7 +1,5 @@
 """A datagram for a lost connection reaches a worker that resets it, but no open connection is reset."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

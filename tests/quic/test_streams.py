@@ -1,7 +1,5 @@
 """A client that has connected cannot make a worker hold unbounded memory, or send a backend bad requests."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from dataclasses import replace

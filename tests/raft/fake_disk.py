@@ -11,8 +11,6 @@ A simulated disk with a page cache, on which unsynced data may or may not surviv
 All randomness comes from the disk's `rng`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random

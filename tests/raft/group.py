@@ -5,8 +5,6 @@ There is no clock or randomness: the test triggers every tick, delivery and writ
 are checked throughout: one leader per term, and one entry per index.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """One consensus core whose peers are played by the test, for messages that a real group rarely sends."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """If one member can exchange messages with a quorum, a leader is elected and writes commit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import combinations, permutations
 

@@ -1,7 +1,5 @@
 """The rules of an election that a healthy group rarely needs: timeouts, late replies and Paxos promises."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

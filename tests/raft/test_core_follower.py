@@ -1,7 +1,5 @@
 """How a follower treats malformed, contradictory and interrupted messages from a leader."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

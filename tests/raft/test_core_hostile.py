@@ -1,7 +1,5 @@
 """A member handles or ignores any sequence of well-formed messages."""
 
-from __future__ import annotations
-
 import random
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The limits that a leader enforces, and how it treats slow, silent and confused peers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """What a member tells its driver and its callers, whatever its role."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Messages wait until their state is durable, and stale writes make no new entry durable."""
 
-from __future__ import annotations
-
 from lb.raft.log import MemoryLog
 from lb.raft.messages import (
     ConfState,

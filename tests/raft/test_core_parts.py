@@ -1,7 +1,5 @@
 """Unit tests for the components of the consensus core."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

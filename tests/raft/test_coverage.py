@@ -1,7 +1,5 @@
 """Every scenario and hazard has an existing test or a stated reason for its omission."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

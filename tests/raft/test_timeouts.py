@@ -1,7 +1,5 @@
 """T08, hazard 34: election timeouts are randomized, and split votes eventually resolve."""
 
-from __future__ import annotations
-
 import random
 import statistics
 from collections import Counter

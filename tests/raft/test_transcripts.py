@@ -1,7 +1,5 @@
 """Every transcript matches the actual behavior, line for line."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The write-ahead log format: intact, torn and corrupt logs are always told apart."""
 
-from __future__ import annotations
-
 import contextlib
 import struct
 from itertools import product

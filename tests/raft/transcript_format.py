@@ -1,7 +1,5 @@
 """Formatting and parsing of groups, messages, entries and states in transcripts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from google_crc32c import value as crc32c

@@ -9,8 +9,6 @@ The commands are the `do_...` methods of `Script`. An outcome lists the members 
 leader or commit index changed, followed by the events in order. `2/5` is index 5 of term 2.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Shorthand for registry commands, and the invariants checked after each command."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """A registry with data of every kind, a valid example of every command, and their mutations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from math import inf, nan

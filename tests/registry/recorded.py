@@ -5,8 +5,6 @@ Records the registry's disk and wire formats in `recorded.json`.
 failing. An intended change needs a new data format; see docs/design/formats.md.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Blocked clients: expiry and address normalization."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import permutations
 

@@ -1,7 +1,5 @@
 """Command encoding for the log: round trips, and errors on unknown commands."""
 
-from __future__ import annotations
-
 import json
 import math
 import zlib

@@ -1,7 +1,5 @@
 """Validation, limits and determinism of all registry commands."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """What deploy commands do to the backends, and what other writes do to a deploy."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """How the registry applies or skips the backend list of a config file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

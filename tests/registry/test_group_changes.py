@@ -1,7 +1,5 @@
 """The commands that drain or enable a machine, together with deploys and timed changes."""
 
-from __future__ import annotations
-
 from lb.model import State
 from lb.registry.commands import PatchUpstream, RefusalCode
 from lb.registry.group_changes import changeable_backends, refusal_of_drain, state_commands

@@ -1,7 +1,5 @@
 """Backends that claim a host name with their label `host`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

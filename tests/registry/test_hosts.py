@@ -1,7 +1,5 @@
 """Runtime host names: validation, ownership, order outcomes, restores and the sharded table."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import count, islice
 from typing import Any

@@ -4,8 +4,6 @@ Backend leases: the effect of `ttl`, and the guard against mass expiry.
 These tests use only `apply` and the times in commands. `test_timers` covers the leader's timers.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Registry locks: a single holder, a FIFO queue and increasing fencing tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Membership changes in the registry, and compatibility of its serialized form."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.registries import new_registry

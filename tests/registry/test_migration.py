@@ -1,7 +1,5 @@
 """A migrated registry refuses writes and does not record their idempotency keys."""
 
-from __future__ import annotations
-
 from harness.registries import new_registry
 from lb.registry.commands import ApplyFile, Outcome
 from lb.registry.migration import MigrateRegistry

@@ -1,7 +1,5 @@
 """Which backends belong to the config file, and which to a running deploy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

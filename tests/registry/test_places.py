@@ -1,7 +1,5 @@
 """Machines and zones that are out of service: their endpoints, their timers, and the guards that see them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from ipaddress import IPv4Address, ip_network
 from typing import Any

@@ -1,7 +1,5 @@
 """The record of an upstream's primary."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

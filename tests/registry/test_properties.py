@@ -1,7 +1,5 @@
 """Property tests over arbitrary sequences of registry commands."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

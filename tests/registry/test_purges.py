@@ -1,7 +1,5 @@
 """Cache purges in the registry: validation, deduplication by scope and history limits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The disk and wire formats stay stable; see `recorded`."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Restoring backups, feature levels, and responses stored under idempotency keys."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterable
 from dataclasses import fields, replace

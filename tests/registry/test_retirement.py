@@ -1,7 +1,5 @@
 """The limits and the storage of retired addresses. `edits/test_late_commits.py` tests the rule itself."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The rollout state machine: vote sequences, and invariants for any order of commands."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Changing the traffic splits of several routes with one command."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The rules that all tables share, tested with a table that follows docs/design/development.md."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import field, fields

@@ -1,7 +1,5 @@
 """Temporary backend overrides (intents), which expire and restore the previous values."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The leader's lease timers: which expiries it proposes, and when."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.registry import expiry_timers as clocks_module

@@ -1,7 +1,5 @@
 """A reset undoes commands and finished deploys, and keeps operators' drains and leases."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The rules for registry writes made through the API."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -6,8 +6,6 @@
 is 1 if a check failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import sys

@@ -5,8 +5,6 @@ A retried write keeps its call number, so it is applied at most once. If a clien
 outcome is unknown unless every attempt was definitely refused.
 """
 
-from __future__ import annotations
-
 import random
 from enum import Enum
 from typing import Protocol

@@ -5,8 +5,6 @@ Data is durable when `write` returns. After a crash during a write, some of the 
 survived without being acknowledged.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -16,8 +16,6 @@ The invariants, by the names under which they catch mutants:
 - `one registry`: at the end, all members have the same registry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Sequence

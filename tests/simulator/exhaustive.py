@@ -15,8 +15,6 @@ Each distinct pair of a member's state and an input runs the real code once. The
 tuples of integers. `make -f tools/Makefile explore` runs it with `LARGE_BOUNDS`.
 """
 
-from __future__ import annotations
-
 import gc
 import pickle
 import random

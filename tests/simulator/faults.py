@@ -5,8 +5,6 @@ A fault is counted only if it had an effect: partitioning members that are down 
 lasting fault returns a function that ends it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import permutations
 from typing import TYPE_CHECKING

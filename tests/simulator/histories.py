@@ -4,8 +4,6 @@ The record of client calls, with their results and times.
 A call that never got a response may have been applied once, at any time after it was made.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum
 

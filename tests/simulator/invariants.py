@@ -30,8 +30,6 @@ The invariants, by the names under which they catch mutants:
 - `reads are fresh`: a read's index covers everything that was committed when it arrived.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import TYPE_CHECKING
 

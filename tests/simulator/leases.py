@@ -11,8 +11,6 @@ invariants, by the names under which they catch mutants:
 - `liveness`: at the end, backends that renew are registered, and the others are gone or suspect.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any

@@ -18,8 +18,6 @@ locks. This adds the invariant:
 `plan.LOCK_SEEDS` determines which runs have locks.
 """
 
-from __future__ import annotations
-
 import random
 from typing import TYPE_CHECKING
 

@@ -7,8 +7,6 @@ Commands carry the client id and call number. Each client's latest response is p
 and therefore of snapshots, so a retry gets that response and is not applied again.
 """
 
-from __future__ import annotations
-
 import zlib
 from dataclasses import dataclass, field, replace
 

@@ -5,8 +5,6 @@ The driver performs the steps listed in `lb.raft.messages.Ready`. Safety depends
 there are named crash points around each step.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ Joint consensus and lease reads are not implemented, so they have no mutants. Mi
 for a torn write is covered at every byte by `raft.test_wal`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import inspect

@@ -5,8 +5,6 @@ Messages may be delayed, lost, duplicated or reordered. They are never corrupted
 authenticate their peers and would drop a modified message.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ are known to have left clusters without a leader for as long as they lasted:
 `python -m simulator.partial_partitions` prints a table of all three, in virtual time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from itertools import pairwise, permutations

@@ -1,7 +1,5 @@
 """Mutants of the Paxos election: the meaning, contents and counting of promises."""
 
-from __future__ import annotations
-
 from simulator.mutants import CORE, DURABLE, PROMISES, STAYS, Mutant
 from simulator.plan import LAGGING_SEEDS
 

@@ -4,8 +4,6 @@ A cluster of the production `RaftReplica` and `LeaderTasks` with zones and roles
 Only the disks, the network and the status polls are simulated, so the waits have their real lengths.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -5,8 +5,6 @@ A plan is an immutable value. The shrinker removes faults from it and reruns it 
 streams.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 from enum import StrEnum

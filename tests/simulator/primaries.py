@@ -6,8 +6,6 @@ late, and a read barrier returns every earlier commit. Checks disagree between t
 delayed and lost, workers are slow to close connections, leaders change, and members are cut off.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable

@@ -5,8 +5,6 @@ See `raft.fake_disk` for what survives a power cut. A crash during a write runs 
 the power before one of its system calls.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import random

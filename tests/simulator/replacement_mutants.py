@@ -1,7 +1,5 @@
 """Mutants of the replacement of absent voters, which the runs of `REPLACEMENT_SEEDS` must detect."""
 
-from __future__ import annotations
-
 from simulator.mutants import CORE, DURABLE, LEADING, STAYS, Mutant
 from simulator.plan import REPLACEMENT_SEEDS
 

@@ -15,8 +15,6 @@ The invariants, by the names under which they catch mutants:
 - `liveness`: a dead voter is replaced, and calls succeed afterwards.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import TYPE_CHECKING
 

@@ -6,8 +6,6 @@ needed. It suffices that revisions respect real-time order, and that each respon
 of the writes up to its revision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from simulator.histories import Call, Effect, End, History, Kind, Value

@@ -13,8 +13,6 @@ state of a rollout, the leader or the proposer may be killed. `plan.ROLLOUT_SEED
 runs have rollouts.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 

@@ -2,8 +2,6 @@
 Runs all mutants with both election algorithms: `make -f tools/Makefile mutants`.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import time

@@ -4,8 +4,6 @@ Virtual time: an event queue, and a separate random stream for each component.
 Streams are derived by name, so that an extra draw in one component does not affect the others.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable

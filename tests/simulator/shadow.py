@@ -5,8 +5,6 @@ A `TrackedEntry` stands for an entry and all entries before it. Places are share
 identical objects and can be compared in constant time.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

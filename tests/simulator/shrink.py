@@ -1,7 +1,5 @@
 """Minimise a failing plan by removing faults and clients while it still fails in the same way."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ Mutants that a short directed scenario detects more reliably than random seeds.
 Some of them once escaped all other tests. `make -f tools/Makefile mutants` runs these too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

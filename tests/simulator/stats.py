@@ -1,7 +1,5 @@
 """Event counters for runs, which show that every kind of fault was actually injected."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

@@ -6,8 +6,6 @@ the revision in the response, `no` a failed CAS, `?` an unknown outcome, and `!`
 definitely not applied.
 """
 
-from __future__ import annotations
-
 import random
 import re
 

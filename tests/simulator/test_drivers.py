@@ -1,7 +1,5 @@
 """Test the production driver under faults, and check that its mutants are caught."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """No order of elections, restarts and membership changes within the bounds breaks the consensus core."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.model import ElectionAlgorithm

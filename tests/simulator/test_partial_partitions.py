@@ -1,7 +1,5 @@
 """Test write availability under partial partitions, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.model import ElectionAlgorithm

@@ -1,7 +1,5 @@
 """The placement of voters, with the production leader and its real waiting times."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from unittest import mock

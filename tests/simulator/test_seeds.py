@@ -6,8 +6,6 @@ and T65) appear in one run in four. `make -f tools/Makefile soak-deep` runs more
 all mutants; see SIMULATOR_SECONDS.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import os

@@ -1,7 +1,5 @@
 """An event loop with a virtual clock that jumps to the next timer, for deterministic runs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -9,8 +9,6 @@ The time can be exponential in the number of concurrent calls, so the steps are 
 the limit has its own verdict and never counts as a pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum

@@ -4,8 +4,6 @@ One simulation run: a phase with faults, then a fault-free phase in which all mu
 `run(plan)` returns the outcome, which depends only on the plan.
 """
 
-from __future__ import annotations
-
 import random
 from contextlib import nullcontext
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ The instance serves HTTP backends and the site of `soak.php_site`. The exit stat
 is not explained by a fault, or if resource usage grew.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

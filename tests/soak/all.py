@@ -8,8 +8,6 @@ if one of its processes crashes; see `soak.watched`. The exit status is 1 if any
 keeps the output of its parts, and the logs of their instances, in a new directory under out/soak/.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -1,7 +1,5 @@
 """The changes that a busy cluster goes through, in rounds that each stand for about one minute."""
 
-from __future__ import annotations
-
 import itertools
 import uuid
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Clients that send requests at a steady rate and record each outcome."""
 
-from __future__ import annotations
-
 import http.client
 import threading
 import time

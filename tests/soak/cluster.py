@@ -13,8 +13,6 @@ writes, `soak.ttl_checks` checks leases and locks, and `chaos.command_checks` ch
 Creating the networks and mounts requires root.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -12,8 +12,6 @@ Clients use every member throughout a run, and these statements must hold:
   zones of all members, and reports that the quorum depends on none of them.
 """
 
-from __future__ import annotations
-
 import http.client
 import re
 import threading

@@ -8,8 +8,6 @@ drill ends when all three are voters again. The exit status is 1 if `chaos.check
 violation. Rollback of external stores is tested in `tests/cluster/stores/test_faults.py`.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

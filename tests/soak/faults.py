@@ -1,7 +1,5 @@
 """Repeatable faults, and the errors that each can cause."""
 
-from __future__ import annotations
-
 import os
 import random
 import resource

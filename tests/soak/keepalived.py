@@ -1,7 +1,5 @@
 """A cluster with real keepalived, and a client, in network namespaces. It needs root."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -9,8 +9,6 @@ address is used twice, and a few requests follow each change. The controller's f
 several MiB from one report to the next, so compare the trend.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import tempfile

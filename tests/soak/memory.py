@@ -6,8 +6,6 @@ fill the tables that have a limit, such as the cluster log and the idempotency r
 1 if a process still grows in the last third, or if it holds much garbage at the end.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -6,8 +6,6 @@ member has its own thread. One direction is cut with a neighbour entry for an un
 which drops packets silently.
 """
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import subprocess

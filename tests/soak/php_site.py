@@ -5,8 +5,6 @@ Every request has an ID, and the script records each of its runs. Several users 
 they do behind a CDN, and every request carries a forged identity header.
 """
 
-from __future__ import annotations
-
 import itertools
 import select
 import time

@@ -14,8 +14,6 @@ instead reloads the config and a plugin under load, and also checks that no memo
     PYTHONPATH=tests python -m soak.restarts [--how stop upgrade reload] [--clients 10000] [--times 30]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Traffic through every member of the cluster soak test, so that they share their load during the faults."""
 
-from __future__ import annotations
-
 import http.client
 import threading
 from collections import Counter

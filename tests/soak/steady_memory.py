@@ -11,8 +11,6 @@ uvloop caches 2,048 socket addresses, which the normal pace would take six hours
 run has short rounds and replaces more backends, so that this cache is full before the second half.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """The soak runner runs every part, keeps the logs, and lets no failure or crash pass."""
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """The checks of the features in the cluster soak test and in the day can fail."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The checks of the day in production accept only what their evidence shows."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

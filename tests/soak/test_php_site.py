@@ -1,7 +1,5 @@
 """The soak's checks of the PHP site notice wrong runs, and no fault excuses them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The soak test of restarts excuses a request only if the connection was closed before it arrived."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

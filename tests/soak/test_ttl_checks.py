@@ -1,7 +1,5 @@
 """Test the lease and lock checkers: valid histories pass, and each violation is detected."""
 
-from __future__ import annotations
-
 import pytest
 
 from soak.ttl_checks import Held, Lease, LeaseExpiry, check_leases, check_locks

@@ -5,8 +5,6 @@ All times come from this process's clock. A guarantee is counted from before its
 and an expiry is observed after it happened, so the checks have no false positives.
 """
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json

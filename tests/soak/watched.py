@@ -8,8 +8,6 @@ The supervisor restarts a crashed child, so a part's own checks often pass regar
 LOG, because their directories are temporary.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

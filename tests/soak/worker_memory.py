@@ -12,8 +12,6 @@ The workload repeats its URLs, route names and session. New ones would keep fill
 own limits, such as the metrics of removed routes and the verified sessions, which would look like a leak.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import statistics

@@ -1,7 +1,5 @@
 """Which certificates a backup contains, and which of them a restore stores."""
 
-from __future__ import annotations
-
 import stat
 import subprocess
 import sys

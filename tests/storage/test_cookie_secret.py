@@ -1,7 +1,5 @@
 """The rule that chooses between two cookie secrets, and their file format."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

@@ -1,7 +1,5 @@
 """Checksummed atomic files, and the data_dir's lock and node name."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

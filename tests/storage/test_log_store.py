@@ -1,7 +1,5 @@
 """Log storage on a simulated disk that fails or fills up, and on a real file system."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

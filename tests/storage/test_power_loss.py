@@ -7,8 +7,6 @@ acknowledged, and all or nothing of the step in progress. The same sweep is then
 recovery at startup.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The key for stateless resets survives a restart, but is never the same for two instances."""
 
-from __future__ import annotations
-
 import shutil
 import stat
 from pathlib import Path

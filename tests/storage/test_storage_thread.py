@@ -1,7 +1,5 @@
 """The storage thread batches syncs, and acknowledges only after a successful one."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """At first start, bytecode is precompiled on another core without running the modules."""
 
-from __future__ import annotations
-
 import sys
 from importlib.util import cache_from_source, find_spec
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A child that exits is restarted immediately, with backoff if it keeps exiting."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import signal

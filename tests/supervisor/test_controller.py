@@ -1,7 +1,5 @@
 """What happens to a reload when its controller exits."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

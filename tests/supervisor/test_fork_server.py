@@ -1,7 +1,5 @@
 """The first children are forked, and behave like separately executed processes."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """A child that stops sending heartbeats is killed in any phase of the instance."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

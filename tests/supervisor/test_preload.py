@@ -1,7 +1,5 @@
 """The fork server loads the config's built-in plugins and their libraries before it forks a worker."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Reaping orphaned processes, for example as PID 1 in a container."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

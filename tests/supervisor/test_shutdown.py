@@ -1,7 +1,5 @@
 """A stop waits for connections that exiting would abort."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from types import SimpleNamespace

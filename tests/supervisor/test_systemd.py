@@ -1,7 +1,5 @@
 """Detecting a service manager that cannot follow a change of the main process."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """During an upgrade, the new process deduplicates stop signals and cleans up if it aborts."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Across upgrades, the original process exits with the status of the newest successor."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

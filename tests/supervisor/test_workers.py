@@ -1,7 +1,5 @@
 """Connections in a worker's accept queue are served even if the set of workers changes."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Timers with the same period expire together, however they were started."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -2,8 +2,6 @@
 `lb.support.fast_dataclass` behaves like `dataclasses`, except in how it enforces immutability.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from typing import Any

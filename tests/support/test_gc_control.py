@@ -1,7 +1,5 @@
 """When the garbage collector runs, and on which generations."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Addresses are split into a host and a port, and joined again."""
 
-from __future__ import annotations
-
 import pytest
 
 from lb.support.host_port import join_host_port, split_host_port

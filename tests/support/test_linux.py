@@ -1,7 +1,5 @@
 """Linux system calls that are made directly if this Python build lacks them."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import mmap

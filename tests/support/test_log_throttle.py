@@ -1,7 +1,5 @@
 """The log throttle allows one message per key and interval, and counts the others."""
 
-from __future__ import annotations
-
 from lb.support.log_throttle import KEYS_MAX, LogThrottle
 
 

@@ -1,7 +1,5 @@
 """A long-running process frees old reference cycles, and cache entries that are no longer used."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

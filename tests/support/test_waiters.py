@@ -1,7 +1,5 @@
 """A wait ends when its condition is true, at its timeout, or when the waiters are closed."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

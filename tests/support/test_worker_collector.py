@@ -1,7 +1,5 @@
 """A worker collects all objects only if its memory grows by more than its clients explain."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

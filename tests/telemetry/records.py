@@ -1,7 +1,5 @@
 """Sample access log records."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from lb.telemetry.request_record import Record

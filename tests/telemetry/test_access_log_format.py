@@ -1,7 +1,5 @@
 """Access log formats, and protection against forged lines."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The daemon log: its formats, and protection against forged lines and blocking."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import logging

@@ -1,7 +1,5 @@
 """JSON access log lines with selected fields, and templates that are JSON objects."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Aggregating requests between two ticks, regardless of their order."""
 
-from __future__ import annotations
-
 import os
 from bisect import bisect_left
 from collections import Counter

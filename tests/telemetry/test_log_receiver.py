@@ -1,7 +1,5 @@
 """Logs that go to syslog and journald."""
 
-from __future__ import annotations
-
 import logging
 import re
 import socket

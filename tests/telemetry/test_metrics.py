@@ -1,7 +1,5 @@
 """Shared-memory metrics: one process writes, another aggregates, even after crashes."""
 
-from __future__ import annotations
-
 import gc
 import mmap
 import os

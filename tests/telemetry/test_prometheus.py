@@ -1,7 +1,5 @@
 """Check with Debian's Prometheus that every alert can fire and every dashboard query parses."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

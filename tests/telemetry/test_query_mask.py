@@ -1,7 +1,5 @@
 """Masking single query parameters in the access log."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from urllib.parse import parse_qsl
 

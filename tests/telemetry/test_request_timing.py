@@ -1,7 +1,5 @@
 """The division of a request's duration into phases, and the estimate of the time per path."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A snapshot of one upstream has the same values as a full one."""
 
-from __future__ import annotations
-
 import mmap
 import random
 

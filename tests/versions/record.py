@@ -6,8 +6,6 @@ used every kind of object. The tests take a release's program from its commit.
 `make -f packaging/Makefile record` runs this module, which writes the archives that are missing.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import lzma

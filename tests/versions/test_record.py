@@ -1,7 +1,5 @@
 """The releases' archives, and the rule that stored types change only with a conversion or a level."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from dataclasses import fields

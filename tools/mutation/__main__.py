@@ -1,7 +1,5 @@
 """Run the mutation tests of an area or a module; see docs/design/development.md."""
 
-from __future__ import annotations
-
 import argparse
 import ast
 import sys

@@ -1,7 +1,5 @@
 """Find the mutants of a module, and compile them."""
 
-from __future__ import annotations
-
 import ast
 import copy
 from collections import Counter

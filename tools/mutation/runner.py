@@ -1,7 +1,5 @@
 """A pytest plugin that collects the tests once, and then runs them on each mutant in a forked process."""
 
-from __future__ import annotations
-
 import ast
 import gc
 import os

@@ -1,7 +1,5 @@
 """Generate docs/reference/access-log.md: `PYTHONPATH=tools python -m reference.access_log`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from pathlib import Path

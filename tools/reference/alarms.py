@@ -1,7 +1,5 @@
 """Generate docs/reference/alarms.md: `PYTHONPATH=tools python -m reference.alarms`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

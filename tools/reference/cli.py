@@ -3,8 +3,6 @@
 PYTHONPATH=tools python -m reference.cli
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator

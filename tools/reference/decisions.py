@@ -1,7 +1,5 @@
 """Generate docs/design/decisions/README.md, the index of the decision records."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 PAGE = Path(__file__).parents[2] / "docs/design/decisions/README.md"

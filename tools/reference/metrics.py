@@ -1,7 +1,5 @@
 """Generate docs/reference/metrics.md: `PYTHONPATH=tools python -m reference.metrics`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

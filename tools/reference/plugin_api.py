@@ -1,9 +1,8 @@
 """Generate docs/reference/plugin-api.md from the docstrings of `lb.plugin` and `lb.testing`."""
 
-from __future__ import annotations
-
 import ast
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from itertools import pairwise
 from pathlib import Path
@@ -98,7 +97,7 @@ def _attributes(body: list[ast.stmt]) -> Iterator[str]:
 
 def _signature(name: str, function: Callable[..., object]) -> str:
     """Return a function's parameters with their defaults, and its return type unless that is None."""
-    signature = inspect.signature(function)
+    signature = inspect.signature(function, annotation_format=Format.STRING)
     parameters = [
         each.replace(annotation=each.empty) for each in signature.parameters.values() if each.name != "self"
     ]

@@ -4,8 +4,6 @@ Generates the list of settings that need a restart from the config schema.
 `make docs` runs this module, and a test fails if the list is out of date.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.config.sections.schema import Config

@@ -1,7 +1,5 @@
 """The backends of the overload benchmark. Each sleeps for the time in a request's `Demands` header."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import ExitStack

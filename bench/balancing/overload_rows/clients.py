@@ -1,7 +1,5 @@
 """The clients of the overload benchmark. Each request has its own connection, from one of 250 addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """The config of each proxy in the overload benchmark."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from balancing.configs import APPS, HAPROXY_DEFAULTS, HOST

@@ -1,7 +1,5 @@
 """The figures of a run of the overload benchmark, and whether they meet the row's targets."""
 
-from __future__ import annotations
-
 import heapq
 import statistics
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The rows of the overload benchmark: their backends, requests and targets. Times are in seconds."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

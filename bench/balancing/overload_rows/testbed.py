@@ -1,7 +1,5 @@
 """Starts the proxies and the backends of the overload benchmark, and runs several rows together."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Mapping, Sequence

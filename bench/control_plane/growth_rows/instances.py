@@ -1,7 +1,5 @@
 """Starts an instance of every build with the same sites."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 from collections.abc import Callable

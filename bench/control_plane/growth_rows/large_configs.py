@@ -1,7 +1,5 @@
 """The cost of the admin API, of an idle worker and of `lb check` with a large config."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The memory of many workers, and the cost of a reload, for a site with five common plugins."""
 
-from __future__ import annotations
-
 import collections
 import socket
 import time

@@ -6,8 +6,6 @@ app.js and app.lua do the same. This file imports nothing from the project, beca
 with the system's Python.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -6,8 +6,6 @@ and headers that depend on the resource type. h2load is not suitable, because it
 block, which no browser does.
 """
 
-from __future__ import annotations
-
 import base64
 import hmac
 import json

@@ -1,7 +1,5 @@
 """Measures the CPU time of a start, a certificate renewal and a reload with many sites."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

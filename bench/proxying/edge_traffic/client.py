@@ -1,7 +1,5 @@
 """A minimal TLS client that sends prepared requests and counts the responses."""
 
-from __future__ import annotations
-
 import random
 import select
 import socket

@@ -5,8 +5,6 @@ Every proxy has three TLS listeners: a site, an API with plugins, and gRPC. All 
 request, set the forwarding headers and keep backend connections open.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import socket

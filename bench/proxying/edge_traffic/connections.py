@@ -1,7 +1,5 @@
 """Measures the memory of idle connections, and TLS session resumption across workers."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ A workload is a generator that yields twice per round: first when its preparatio
 then the number of operations that it performed. Only the time between the two is measured.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 import time

@@ -1,7 +1,5 @@
 """A site that requires a login with `oidc` and has one access rule, and browsers that are logged in."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

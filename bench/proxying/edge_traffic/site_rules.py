@@ -1,7 +1,5 @@
 """The configs and requests of the rows that compare sites with and without a table or their own logs."""
 
-from __future__ import annotations
-
 import json
 import random
 from typing import Final

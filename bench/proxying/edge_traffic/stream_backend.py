@@ -5,8 +5,6 @@ For streams, it runs in the client's process, so that the benchmark decides when
 sent. For unary gRPC calls, it runs as a program: `python -m edge_traffic.stream_backend PORT`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

@@ -1,7 +1,5 @@
 """Starts the backends and the proxies, and reads their CPU time and memory."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Blocking HTTP/1.1 clients for the sites and for the admin API. They check every status."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

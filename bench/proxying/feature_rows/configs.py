@@ -5,8 +5,6 @@ In the settings of a site, `{root}` stands for the testbed's directory, `{backen
 address, and `{name}` for the name of the site and of its upstream.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import random

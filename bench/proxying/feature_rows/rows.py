@@ -1,7 +1,5 @@
 """The rows: a feature, the requests that use it, and the responses that they must get."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable
 from dataclasses import dataclass

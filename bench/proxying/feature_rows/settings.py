@@ -1,7 +1,5 @@
 """Each feature's settings for Accord, and the closest equivalent for nginx and HAProxy."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from common.oidc_session import SETTINGS

@@ -5,8 +5,6 @@ Every proxy has one worker, a plain listener and a TLS listener. All of them log
 forwarding headers and keep backend connections open.
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 from dataclasses import dataclass

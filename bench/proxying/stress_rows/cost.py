@@ -1,7 +1,5 @@
 """Measures the CPU time and memory of large configs and of unusual requests."""
 
-from __future__ import annotations
-
 import math
 import os
 import random

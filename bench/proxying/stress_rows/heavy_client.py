@@ -5,8 +5,6 @@ The heavy client is h2load, which repeats each request as soon as it is answered
 connection to the same listener from one of twenty other addresses, and gives up after `PATIENCE_S`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import select
 import subprocess

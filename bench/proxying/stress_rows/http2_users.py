@@ -5,8 +5,6 @@ A client queues the requests that exceed SETTINGS_MAX_CONCURRENT_STREAMS. After 
 connection, it connects again. It repeats the requests that the server has declared unprocessed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

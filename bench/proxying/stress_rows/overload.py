@@ -6,8 +6,6 @@ CPU cgroup limits the proxy to a share of a core, so that one Python client can 
 machine changes its speed from second to second, so a twin of the proxy shows the capacity at the same time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import resource

@@ -1,7 +1,5 @@
 """Starts the proxies of one row, and sends plain HTTP/1.1 requests to them."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket

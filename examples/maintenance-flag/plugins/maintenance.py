@@ -1,7 +1,5 @@
 """Returns a maintenance page, except to allowed clients and paths."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from math import ceil

@@ -9,7 +9,8 @@ nor the CLI spends startup time on them. `lb.admin.endpoints.openapi` imports th
 request for `/openapi.json`.
 
 Request bodies and peer calls are validated at runtime, so they name the real class, as in
-`request_bodies.Stop` and `api.routing.Request`.
+`request_bodies.Stop` and `api.routing.Request`. A data class evaluates its annotations, so it quotes
+such a name.
 """
 
 from importlib import import_module

@@ -6,8 +6,6 @@ values, because they can give better hints. Unlike pydantic, this check stops at
 with 100,000 faults costs no more than a valid one.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from types import NoneType, UnionType
 from typing import (

@@ -1,7 +1,5 @@
 """Generates JSON Schemas (draft 2020-12, as in OpenAPI 3.1) from the types in `api_types`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from inspect import cleandoc
 from types import NoneType, UnionType

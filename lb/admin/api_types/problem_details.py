@@ -4,8 +4,6 @@ The admin API's errors as RFC 9457 problem details, each with a code, status and
 The codes are a public interface: the CLI maps them to exit codes, and scripts branch on them.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from lb.errors import AccordError

@@ -11,8 +11,6 @@ Each handler declares its required role in its `Operation`. A register token's a
 on the backend (see `register_token`).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from functools import lru_cache

@@ -5,8 +5,6 @@ They apply both to names that are added directly and to names in the label of a 
 checks who owns a name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

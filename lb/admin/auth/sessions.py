@@ -8,8 +8,6 @@ Removing or changing a token ends its sessions and links immediately. Both are k
 operator must sign in again after the controller restarts.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import OrderedDict
 from collections.abc import Callable, Sequence

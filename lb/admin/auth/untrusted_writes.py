@@ -6,8 +6,6 @@ of a local section out of the replicated log. Only the admin API knows the calle
 callers without a token (`lb.config.validation.privileged_settings`) are enforced here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`PATCH /v1/backends`: take a machine or a zone out of service, or return it."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Iterator, Sequence

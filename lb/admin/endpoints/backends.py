@@ -1,7 +1,5 @@
 """Registry write endpoints. They validate the request's form; the registry checks the rest."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 from collections.abc import Mapping

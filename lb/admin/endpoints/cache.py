@@ -1,7 +1,5 @@
 """Cache purging (`/v1/cache/purges` and the PURGE method), cluster-wide or on this instance."""
 
-from __future__ import annotations
-
 import logging
 
 from aiohttp import web

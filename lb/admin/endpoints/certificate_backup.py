@@ -5,8 +5,6 @@ They are served only on the local admin socket, whose callers could also open th
 therefore take a private key off the machine.
 """
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Final

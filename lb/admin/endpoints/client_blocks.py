@@ -1,7 +1,5 @@
 """`/v1/clients`: the busiest clients across all instances, their blocks, and their lockouts."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

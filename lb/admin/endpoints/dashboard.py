@@ -1,7 +1,5 @@
 """The dashboard's static files, which are read, compressed and hashed once at startup."""
 
-from __future__ import annotations
-
 import gzip
 from functools import cache
 from hashlib import sha256

@@ -5,8 +5,6 @@ These handlers check a name against this instance's config. The registry checks 
 `register` token is limited to its `sites`, and to the names that it has added.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from heapq import nsmallest
 from typing import Final

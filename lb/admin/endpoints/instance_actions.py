@@ -1,7 +1,5 @@
 """Admin API actions on this instance: reload, explain, override, stop, upgrade and secret replacement."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`/v1/sites/{name}/maintenance`: turn a site's maintenance mode on or off, cluster-wide."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from aiohttp import web

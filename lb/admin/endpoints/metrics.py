@@ -4,8 +4,6 @@ Endpoints for orchestrators and Prometheus: /livez, /readyz and /metrics.
 Each scrape combines the workers' counters with freshly computed controller metrics.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain

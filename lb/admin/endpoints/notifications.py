@@ -1,7 +1,5 @@
 """The operation that tests the webhook for notifications."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from lb.admin import api_types as api

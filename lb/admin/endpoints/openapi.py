@@ -1,7 +1,5 @@
 """Builds `/openapi.json` from the declarations in `operations` and the types in `api_types`."""
 
-from __future__ import annotations
-
 import re
 from collections import ChainMap
 from collections.abc import Iterable

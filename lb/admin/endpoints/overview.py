@@ -5,8 +5,6 @@ Clients share a cached response, which is rebuilt once per second, or less often
 For large upstreams it contains the totals and only the requested number of backend rows.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
@@ -72,7 +70,7 @@ Builder = Callable[[ClusterStatus, TrafficStats], Any]  # Builds a response; run
 class SummaryReply:
     """A member's key figures."""
 
-    summary: api.dashboard.MemberSummary
+    summary: "api.dashboard.MemberSummary"  # noqa: UP037
 
 
 class GetSummary(Call[SummaryReply], method="summary"):

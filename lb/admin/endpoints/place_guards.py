@@ -1,7 +1,5 @@
 """Refuses the drain of a machine or a zone that would stop an upstream."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.admin.api_types.problem_details import ApiProblem

@@ -1,7 +1,5 @@
 """Finds the machine or the zone that a request names, and the backends that have an endpoint there."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from lb.admin import api_types as api

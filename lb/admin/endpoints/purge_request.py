@@ -5,8 +5,6 @@ A successful purge must cover what its sender meant. A pattern that Accord canno
 therefore widened, and a header that may select responses in an unsupported way is rejected.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Read-only admin API endpoints: status, upstreams, backends, config, changes and plugins."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from functools import partial

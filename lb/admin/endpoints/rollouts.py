@@ -1,7 +1,5 @@
 """Endpoints for cluster-wide config rollouts: start, confirm, roll back and detach."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

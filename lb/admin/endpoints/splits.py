@@ -1,7 +1,5 @@
 """`/v1/splits`: view and change the traffic splits of routes at runtime, cluster-wide."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from lb.admin import api_types as api

@@ -1,7 +1,5 @@
 """`POST /v1/upstreams/{upstream}/reset`: make an upstream match this instance's config file."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from aiohttp import web

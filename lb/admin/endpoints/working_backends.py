@@ -1,7 +1,5 @@
 """Refuses a reset or a restore that would leave an upstream without a backend that works."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Final

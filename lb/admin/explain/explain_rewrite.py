@@ -1,7 +1,5 @@
 """The part of `lb explain` that shows whether a `rewrite` connects a request with a protected target."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from lb.admin.explain.explain import DecodedSnapshot, ExplainRequest, router_of

@@ -6,8 +6,6 @@ The middleware checks the query, the conditional headers, and the body of an ope
 Every other handler calls `read_body`, except that of a restore, whose backup has its own parser.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from aiohttp import web

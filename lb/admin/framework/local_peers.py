@@ -6,8 +6,6 @@ plugin setting points. A socket has too many names to compare paths, so the sock
 process of every instance, before it reads anything.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import select

@@ -6,10 +6,9 @@ authorization checks, `/openapi.json` and the tables in the docs are all derived
 paragraph of the handler's docstring is the operation's published summary.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
+from annotationlib import Format, get_annotations
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import KW_ONLY, field
 from enum import StrEnum
@@ -106,12 +105,12 @@ class Operation:
     media: str = "application/json"
     cost: int = 1
     summary: str = field(default="", init=False)
-    returns: str = field(default="", init=False)
+    _handler: Callable[..., object] = field(init=False, compare=False)
 
     def __call__[Handler: Callable[..., Awaitable[web.StreamResponse]]](self, handler: Handler) -> Handler:
         """Register `handler` for this operation, and take the summary from its docstring."""
         self.summary = " ".join((inspect.getdoc(handler) or "").partition("\n\n")[0].split())
-        self.returns = handler.__annotations__["return"]
+        self._handler = handler
         assert (self.method, self.path) not in OPERATIONS, (
             f"internal error: two handlers are registered for {self.method} {self.path}"
         )
@@ -120,6 +119,11 @@ class Operation:
 
     def __str__(self) -> str:
         return f"{self.method} {self.path}"
+
+    @property
+    def returns(self) -> str:
+        """The handler's return type, as text. Reading it imports the API's types, which a start avoids."""
+        return get_annotations(self._handler, format=Format.STRING)["return"]
 
     def query_names(self) -> list[str]:
         """Return the names of the declared query parameters."""

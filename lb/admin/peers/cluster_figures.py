@@ -4,8 +4,6 @@ The `?instance` parameter: the traffic figures of this instance, of another memb
 Members are asked only while a client asks, and clients that poll share the replies.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from time import monotonic

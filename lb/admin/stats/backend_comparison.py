@@ -5,8 +5,6 @@ Every display and alarm takes its counts, its pools and its thresholds from here
 `Level` from which they report a symptom. The workers' balancing and ejections do not depend on this module.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import field

@@ -1,7 +1,5 @@
 """What is left of a drain on this instance, which the workers' counters for whole backends cannot tell."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """A one-line summary of recent failed requests, for `lb status`, `lb top` and the dashboard."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import Final, NamedTuple

@@ -6,8 +6,6 @@ restarts or stops responding therefore cannot cause a spike or a negative rate. 
 bucket by bucket, because percentiles cannot be combined. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from operator import add

@@ -1,7 +1,5 @@
 """The state of runtime host names, which depends on both the registry and this instance's config."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from math import inf

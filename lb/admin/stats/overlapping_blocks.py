@@ -1,7 +1,5 @@
 """Finds the client blocks that overlap an address or a network."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Network, IPv6Network, ip_network

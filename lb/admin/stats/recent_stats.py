@@ -1,7 +1,5 @@
 """Statistics over a short sliding window: request latency, and failing or slow backends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial

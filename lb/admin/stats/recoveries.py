@@ -1,7 +1,5 @@
 """Decides whether the failures of a backend in the recent window are over. This module does no I/O."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 RECOVERED: Final = "it has recovered; before that, "  # The start of the text of a past problem.

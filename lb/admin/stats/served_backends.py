@@ -1,7 +1,5 @@
 """An upstream's backends as they are shown: draining while their machine or zone is out of service."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 

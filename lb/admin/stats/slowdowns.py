@@ -1,7 +1,5 @@
 """Find the causes of slow requests that counters reveal: an instance, a full queue or an overload."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """Overall traffic rates, one hour of their history, and the sum of the members' histories."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Each backend's actual and configured share of its upstream's requests, and the r
 The reason comes from the same counters as the share, so both cover the same period and the same instances.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property

@@ -4,8 +4,6 @@ What the workers of an instance share about an upstream's overload.
 All workers add their requests, without a lock, so a race can lose one. The governor writes everything else.
 """
 
-from __future__ import annotations
-
 from math import exp, inf, log
 from typing import Final
 

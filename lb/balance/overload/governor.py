@@ -16,8 +16,6 @@ A trial must not start earlier. From outside, a slow dependency looks just like 
 requests whose clients would have been served harms a healthy site.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from math import inf
 from typing import Final

@@ -1,7 +1,5 @@
 """An upstream's counts at the recent ticks."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final, NamedTuple
 

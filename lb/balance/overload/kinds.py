@@ -4,8 +4,6 @@ Learns which kinds of requests do not wait behind the backends' backlog, such as
 To hold those back would fail requests that cost next to nothing, and their latency would hide the backlog.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 from typing import Final

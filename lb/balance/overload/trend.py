@@ -5,8 +5,6 @@ Without it, clients that give up are no reason for a trial. The backends may han
 polls, or jobs for whose results nobody waits.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import sqrt
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The request hook of the `authorize` plugin, which the `allow` of `oidc` uses too."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from lb.http.reply import Reply

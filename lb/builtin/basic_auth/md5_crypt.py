@@ -1,7 +1,5 @@
 """Apache's `$apr1$` password hash, the default of `htpasswd`. It is widely used but weak."""
 
-from __future__ import annotations
-
 from hashlib import md5
 from hmac import compare_digest
 from typing import Final

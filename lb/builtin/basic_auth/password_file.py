@@ -1,7 +1,5 @@
 """Parses a password file, and decides whom an invalid one still admits."""
 
-from __future__ import annotations
-
 from lb.builtin.basic_auth.hashes import check_user, without_comment
 from lb.support.text_files import NOT_UTF8, decode_lines, is_garbled
 

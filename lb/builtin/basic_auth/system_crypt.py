@@ -1,7 +1,5 @@
 """Verifies `$1$`, `$5$` and `$6$` password hashes with the system's libcrypt, as nginx does."""
 
-from __future__ import annotations
-
 import ctypes
 from contextlib import suppress
 from functools import cache

@@ -1,7 +1,5 @@
 """The hooks of the `compress` plugin: they choose the responses to compress, and adapt the headers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Decides which media types the `compress` plugin compresses, and with which coding."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

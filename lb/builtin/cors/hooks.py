@@ -1,7 +1,5 @@
 """The hooks of the `cors` plugin."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.http.header_lists import split_list_header

@@ -1,7 +1,5 @@
 """The messages that `forward_auth` exchanges with its service. This module does no I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.builtin.http_client.messages import METHODS_WITHOUT_CONTENT

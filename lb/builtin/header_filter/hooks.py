@@ -1,7 +1,5 @@
 """The request hook of the `header_filter` plugin."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

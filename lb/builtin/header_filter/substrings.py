@@ -1,7 +1,5 @@
 """Searches a text for any of many strings, in a time that does not depend on their number."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 

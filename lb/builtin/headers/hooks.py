@@ -1,7 +1,5 @@
 """The hooks of the `headers` plugin."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.http.headers import HeaderChanges, Headers

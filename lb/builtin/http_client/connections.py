@@ -5,8 +5,6 @@ Every request of a site can cause a call, and aiohttp needs more CPU time for on
 the request. These connections use the parser for backends instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import select
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The responses of a service, and their parser. This module does no I/O."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from math import inf
 from typing import Final

@@ -1,7 +1,5 @@
 """The request hook of the `ip_filter` plugin, which remembers the plugin's decisions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

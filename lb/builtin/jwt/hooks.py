@@ -1,7 +1,5 @@
 """The request hook of the `jwt` plugin: it finds the token, and allows the request if the token is cached."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final, Protocol

@@ -1,7 +1,5 @@
 """Decides which requests guess a password, and what each guess costs. This module does no I/O."""
 
-from __future__ import annotations
-
 import re
 from binascii import a2b_base64
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """The copies that the `mirror` plugin sends: their slots, bodies and timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from time import monotonic

@@ -1,7 +1,5 @@
 """The request hook of the `mirror` plugin: it chooses the requests to mirror, and copies their headers."""
 
-from __future__ import annotations
-
 from typing import Any
 from urllib.parse import urlsplit
 

@@ -5,8 +5,6 @@ A signature covers the issuer, the client, and either the host with its site or 
 cookie that is copied to any other place is invalid there.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import math

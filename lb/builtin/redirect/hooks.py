@@ -1,7 +1,5 @@
 """The request hook of the `redirect` plugin."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

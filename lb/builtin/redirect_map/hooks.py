@@ -1,7 +1,5 @@
 """The request hook of the `redirect_map` plugin."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from lb.http.paths import table_key

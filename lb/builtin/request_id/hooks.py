@@ -1,7 +1,5 @@
 """The hooks of the `request_id` plugin."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final

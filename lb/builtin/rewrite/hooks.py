@@ -1,7 +1,5 @@
 """The request hook of the `rewrite` plugin. `lb.http.rewriting` has the rules."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

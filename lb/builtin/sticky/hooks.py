@@ -1,7 +1,5 @@
 """The hooks of the `sticky` plugin: they find a request's token, and decide what its response needs."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from lb.http.headers import Headers, _HeaderName

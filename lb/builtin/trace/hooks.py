@@ -1,7 +1,5 @@
 """The hooks of the `trace` plugin, which propagate W3C trace context and encode spans as OTLP JSON."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Callable

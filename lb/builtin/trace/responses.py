@@ -1,7 +1,5 @@
 """Interprets a collector's response to an export, as the OTLP/HTTP specification defines it."""
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

@@ -6,8 +6,6 @@ that the certificate survives that member. A member whose file is missing, outda
 Certificates travel encrypted with a key from the ACME secret, like those of the config file's names.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Uses DNS to find the runtime host names whose order would fail, so that they cannot delay the others."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Sequence

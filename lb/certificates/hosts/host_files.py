@@ -6,8 +6,6 @@ file's modification time, so one `stat` shows that a file is the one that the re
 read the files themselves, and the controller keeps nothing about them in memory.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -7,8 +7,6 @@ member may have the certificate already, or DNS may point elsewhere. The second 
 slow DNS server never occupies one of its slots. Names that are likely to fail leave some slots free.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

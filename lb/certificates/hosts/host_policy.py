@@ -1,7 +1,5 @@
 """What the certificates of runtime host names need from the config and from the controller."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cached_property
 from hashlib import sha256

@@ -7,8 +7,6 @@ therefore read back from every authoritative server. A caching resolver is asked
 and is given the time for an older answer to expire. Only the order process imports this module.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress

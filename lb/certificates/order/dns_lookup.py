@@ -7,8 +7,6 @@ that zone's name servers. Questions about the record itself go to those servers,
 responds. Only the order process imports this module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

@@ -6,8 +6,6 @@ the same record name, possibly by two members at the same time. Only the order p
 module.
 """
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from collections.abc import Callable

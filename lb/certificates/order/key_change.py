@@ -1,7 +1,5 @@
 """Moves an ACME account to another key (RFC 8555, section 7.3.5). Only the order process imports this."""
 
-from __future__ import annotations
-
 import json
 
 from acme import client, errors, jws, messages

@@ -6,8 +6,6 @@ module. It publishes DNS-01 challenges, but does not serve HTTP-01 challenges: e
 cluster can (see `lb.certificates.account`).
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time

@@ -5,8 +5,6 @@ Each connection carries one `Request` at a time. The process replies with any nu
 events, and then one `Success` or `Failure`.
 """
 
-from __future__ import annotations
-
 from typing import Literal, TypedDict
 
 from lb.ipc.message import Message

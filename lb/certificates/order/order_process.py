@@ -1,7 +1,5 @@
 """Runs `lb.certificates.order.order_server` as a subprocess of the controller, and interprets its output."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -6,8 +6,6 @@ through stdin. A fork runs one request after another, and keeps its session with
 instead of threads because only a signal can interrupt the library, at a time limit or a shutdown.
 """
 
-from __future__ import annotations
-
 import fcntl
 import gc
 import json

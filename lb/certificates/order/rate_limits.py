@@ -1,7 +1,5 @@
 """Interprets a CA's rate limit (RFC 8555 6.6): how long it lasts, and what it applies to."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

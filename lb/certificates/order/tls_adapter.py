@@ -1,7 +1,5 @@
 """Makes `requests` verify servers as every other TLS client of Accord does."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -4,8 +4,6 @@ Remembers the orders that the CA is still working on, so that a later attempt co
 A CA that needs longer than one attempt would otherwise never deliver. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from lb.certificates.order import order_messages as msg

@@ -1,7 +1,5 @@
 """`lb cluster`: cluster status, membership changes and recovery."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import ClassVar
 

@@ -5,8 +5,6 @@ Members trust only the cluster CA, so no public CA is involved. Keys are generat
 in the CA directory. Importing `cryptography` takes 40 ms, so the module is loaded only when needed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Plain-language descriptions of a cluster's state, with advice for the operator."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from lb.admin import api_types as api

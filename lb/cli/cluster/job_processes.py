@@ -6,8 +6,6 @@ that reads from a terminal must stay in its caller's. This process therefore ado
 finds its descendants in /proc.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

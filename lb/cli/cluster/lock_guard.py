@@ -5,8 +5,6 @@ While `lb` runs, it moves the guard's deadlines with each renewal, and signals t
 only if `lb` is killed or suspended. It prints nothing, because its stderr may block.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

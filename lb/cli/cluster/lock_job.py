@@ -5,8 +5,6 @@ The guard (`lock_guard`) ends the job if `lb` is killed or suspended. It has to 
 the job's orphans could not be found once `lb` is gone.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -1,7 +1,5 @@
 """`lb cluster migrate`: migrate the registry to an external store, or back to the embedded log."""
 
-from __future__ import annotations
-
 import click
 
 from lb.admin import api_types as api

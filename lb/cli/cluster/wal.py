@@ -1,7 +1,5 @@
 """`lb wal`: verify or print a member's write-ahead log, without modifying it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -7,8 +7,6 @@ their own process groups, so Ctrl-C reaches only the main process. If that proce
 instances get SIGTERM through PR_SET_PDEATHSIG, and backends exit when their stdin closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -5,8 +5,6 @@ A request for /slow makes it slow for a while.
 It exits when its stdin closes, so it never outlives the demo, however that ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

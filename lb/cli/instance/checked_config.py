@@ -1,7 +1,5 @@
 """The result of `lb check`, whether it judged as the service or as the calling user."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

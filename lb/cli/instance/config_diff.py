@@ -1,7 +1,5 @@
 """The command `lb config diff`, which predicts a reload on the machine that runs the command."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`lb hash-password`, which creates the hashes that the `basic_auth` plugin verifies."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Final

@@ -1,7 +1,5 @@
 """`lb import nginx`: translate an nginx config."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import click

@@ -1,7 +1,5 @@
 """`lb cluster keepalived`: print this member's keepalived.conf."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

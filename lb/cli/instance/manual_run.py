@@ -1,7 +1,5 @@
 """Notices that a user starts a systemd service's config by hand. This module does not import click."""
 
-from __future__ import annotations
-
 import os
 import sys
 

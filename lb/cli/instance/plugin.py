@@ -1,7 +1,5 @@
 """`lb plugin`: list plugins, test one, or create one from a template."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

@@ -5,8 +5,6 @@ Plugin tests import `lb`, so they must run in Accord's own Python environment. T
 no pytest, and the Debian package, the standalone bundle and the container image have no pip.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """`lb run` and `lb demo`: the commands that start instances."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """The config behind `lb run --tls`: ACME or self-signed certificates, and the HTTP redirect."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import subprocess

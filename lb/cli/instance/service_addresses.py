@@ -1,7 +1,5 @@
 """Checks that a systemd service could listen on the TCP addresses of its config."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

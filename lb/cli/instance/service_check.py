@@ -5,8 +5,6 @@ Root first loads the config with the service's environment and copies of its cre
 paths the config uses. They are compared with the sandbox, and then tested as the service's user.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Decides which paths the sandbox of a systemd service hides or makes read-only (systemd.exec(5))."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass

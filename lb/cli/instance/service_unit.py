@@ -5,8 +5,6 @@ This module reads the unit's files, so it also works while systemd is not runnin
 The syntax is that of systemd.syntax(7), systemd.unit(5) and systemd.exec(5).
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The user that runs Accord, whose file access `lb check` tests."""
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd

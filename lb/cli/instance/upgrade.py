@@ -1,7 +1,5 @@
 """`lb upgrade`: replace the running instance with the installed version."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

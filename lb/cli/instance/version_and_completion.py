@@ -1,7 +1,5 @@
 """`lb version` and `lb completion`."""
 
-from __future__ import annotations
-
 import platform
 from ssl import OPENSSL_VERSION
 

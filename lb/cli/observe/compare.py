@@ -1,7 +1,5 @@
 """`lb compare`: send the same requests to an old proxy and to Accord, and report the differences."""
 
-from __future__ import annotations
-
 import ssl
 import sys
 import time

@@ -1,7 +1,5 @@
 """Reads the files from which `lb compare` takes its requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """`lb dashboard`: print a login link for the dashboard."""
 
-from __future__ import annotations
-
 import click
 
 from lb.admin import api_types as api

@@ -1,7 +1,5 @@
 """`lb events`: list recent changes, or follow the registry's event stream."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import cast

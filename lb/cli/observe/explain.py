@@ -1,7 +1,5 @@
 """`lb explain`: show how a request would be routed, or how a recent one was handled."""
 
-from __future__ import annotations
-
 import click
 
 from lb.admin import api_types as api

@@ -1,7 +1,5 @@
 """`lb notify`: check the webhook that receives notifications."""
 
-from __future__ import annotations
-
 import click
 
 from lb.admin import api_types as api

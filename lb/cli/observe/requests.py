@@ -1,7 +1,5 @@
 """`lb slow` and `lb tail`: list the slow requests of all instances, or follow their requests live."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import defaultdict

@@ -5,8 +5,6 @@
 with curses.
 """
 
-from __future__ import annotations
-
 import curses
 import os
 from contextlib import suppress

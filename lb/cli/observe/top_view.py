@@ -1,7 +1,5 @@
 """The layout and key handling of `lb top`, without any terminal I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from textwrap import wrap

@@ -1,7 +1,5 @@
 """Shell completion of names, fetched from the instance that the command line selects."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final

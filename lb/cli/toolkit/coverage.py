@@ -1,7 +1,5 @@
 """Describe whose traffic a command's figures include, and whose is missing."""
 
-from __future__ import annotations
-
 from lb.admin import api_types as api
 from lb.support.grouped_messages import group_names
 

@@ -1,7 +1,5 @@
 """Decides the exit code for each error response of the admin API, for all commands."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.errors import ExitCode

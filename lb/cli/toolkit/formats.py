@@ -1,7 +1,5 @@
 """The descriptions of changes and backends that several commands print."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import UTC, datetime
 

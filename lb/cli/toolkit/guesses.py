@@ -1,7 +1,5 @@
 """Commands and options that people are likely to guess. The error gives the right name."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import click

@@ -5,8 +5,6 @@ Options that many commands share. Their values are stored in the click context.
 `send_write_request` reads query parameters such as `--note`, `--force` and `--for`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from math import inf

@@ -1,7 +1,5 @@
 """CLI output: data goes to stdout and messages to stderr, with colour only on a terminal."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

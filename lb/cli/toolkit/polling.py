@@ -1,7 +1,5 @@
 """Waiting for an instance to reach a state, by polling its admin API."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

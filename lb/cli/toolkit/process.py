@@ -1,7 +1,5 @@
 """How every command starts and fails. This module does not import click (see `lb.cli.plain_run`)."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import os

@@ -1,7 +1,5 @@
 """A parser for server-sent events from one http.client response."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`--machine` and `--zone` of `lb backend drain` and `lb backend enable`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple

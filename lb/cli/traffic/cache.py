@@ -1,7 +1,5 @@
 """`lb cache`: purge cached responses on all instances."""
 
-from __future__ import annotations
-
 import re
 import string
 from urllib.parse import quote, urlsplit

@@ -1,7 +1,5 @@
 """`lb cert`: the certificates that an instance uses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TypedDict
 

@@ -1,7 +1,5 @@
 """`lb client`: list the busiest clients, and block or unblock clients on all instances."""
 
-from __future__ import annotations
-
 from math import ceil
 
 import click

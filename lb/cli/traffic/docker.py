@@ -8,8 +8,6 @@ The agent never forces a registration. A container inherits labels from its imag
 over another token's host name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

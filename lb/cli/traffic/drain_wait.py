@@ -1,7 +1,5 @@
 """`lb backend drain --wait`: wait until no instance has requests in flight to the drained backends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from time import monotonic

@@ -1,7 +1,5 @@
 """`lb host`: add host names to sites at runtime, on all instances."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, TextIO
 

@@ -1,7 +1,5 @@
 """`lb maintenance`: turn a site's maintenance mode on or off, on all instances."""
 
-from __future__ import annotations
-
 import click
 
 from lb.admin import api_types as api

@@ -1,7 +1,5 @@
 """`lb split`: change a route's traffic split at runtime, on all instances."""
 
-from __future__ import annotations
-
 import click
 
 from lb.admin import api_types as api

@@ -1,7 +1,5 @@
 """Converts a backup of an earlier format before it is restored."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from lb.cluster.conversion.steps import MALFORMED, Conversion

@@ -6,8 +6,6 @@ subdirectory `new/`. That directory appears by one rename, and replacing `node.j
 conversion. What follows only renames and deletes files, and the next start repeats it while `new/` exists.
 """
 
-from __future__ import annotations
-
 import logging
 import shlex
 import shutil

@@ -12,8 +12,6 @@ can therefore never both count a majority.
 The new cluster's ID shows which cluster it succeeds, because no other cluster has the acknowledged changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import field, replace
 from hashlib import sha256

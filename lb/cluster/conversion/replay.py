@@ -6,8 +6,6 @@ did. The replay therefore continues from the last good registry, which the old r
 applies only the entries that it lacks.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import replace

@@ -5,8 +5,6 @@ A new format adds one class to `STEPS`. The steps never change their arguments, 
 one of `MALFORMED`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -6,8 +6,6 @@ acknowledge a change beyond it. It then replaces the snapshot, by compare-and-sw
 at the first fence. A conversion that is interrupted, or that runs twice, therefore has the same result.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import aclosing

@@ -6,8 +6,6 @@ that entry has another term. Until then its outcome is unknown, and the caller m
 anything more definite.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from enum import Enum

@@ -11,8 +11,6 @@ does any other work, and the last one is delivered when it is due. The caller ch
 to sleep through, using `can_sleep_through_ticks`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, Protocol

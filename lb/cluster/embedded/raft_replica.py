@@ -9,8 +9,6 @@ last applied registry.
 Membership changes and other leader duties are in `leader_tasks`. Startup is in `member`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """The load report that members send to each other. docs/design/formats.md specifies its bytes."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from hashlib import blake2b

@@ -4,8 +4,6 @@ Decides which reports to send, and passes those of other members on to the worke
 This module does no I/O. Every `now` argument is this machine's monotonic time in seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from math import exp, inf
 from typing import Final, NamedTuple

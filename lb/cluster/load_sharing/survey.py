@@ -1,7 +1,5 @@
 """Finds the upstreams whose load is worth sharing. Times are monotonic, in seconds."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """How much the counts of other members add to an endpoint's load."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 

@@ -6,8 +6,6 @@ upgrade can be rolled back: the previous version can still read the whole log. T
 new command type ends this downgrade window early.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from lb.registry.values import FEATURE_LEVEL

@@ -5,8 +5,6 @@ The rules of `lb.registry.apply` can never become stricter, because an entry tha
 must have the same effect on every version. The rules here apply only to new entries, so they can.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -4,8 +4,6 @@ The `RegistryStore` interface through which the control plane commits commands, 
 `member.ClusterMember` is the only implementation. It delegates to a `raft_replica.RaftReplica`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Protocol
 

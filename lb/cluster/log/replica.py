@@ -1,7 +1,5 @@
 """The interface to this member's copy of the replicated log, wherever the log is stored."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Protocol
 

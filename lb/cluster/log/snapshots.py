@@ -5,8 +5,6 @@ Snapshots are triggered by entry count and by size, which limits the log on disk
 the disk is full, a snapshot is taken immediately and the log is compacted as far as possible.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -5,8 +5,6 @@ An entry that this version cannot read stops the state machine. Skipping it woul
 registry diverge silently from the others.
 """
 
-from __future__ import annotations
-
 import logging
 import zlib
 from dataclasses import replace

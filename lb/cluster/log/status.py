@@ -1,7 +1,5 @@
 """The data types of the cluster status, as seen from this instance."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import field
 from itertools import combinations

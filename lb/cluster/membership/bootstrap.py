@@ -12,8 +12,6 @@ unreachable. An operator can stop the wait with `lb cluster bootstrap`.
 stores the result. It stops once the instance is a member, and traffic never waits for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Finds the pairs of working voters that cannot reach each other. This module does
 The leader may reach both, so the cluster works, but it survives fewer failures than its size suggests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

@@ -5,8 +5,6 @@ A member that is cut off keeps serving with its old state, so silence never coun
 only exception is a member that has announced its own clean stop, and has not been seen since.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Forms the new cluster of the members whose logs were converted, by the rule in `conversion.election`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import replace

@@ -8,8 +8,6 @@ difference does not spread, and reports the problem. If no hash has a majority, 
 because the incorrect member might be the one left running.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """Log messages about leader changes and prolonged absence of a leader."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

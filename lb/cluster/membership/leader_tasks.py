@@ -5,8 +5,6 @@ The leader proposes each resulting change as an ordinary log entry tied to its t
 deposed leader's decision cannot take effect later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence

@@ -7,8 +7,6 @@ only if no log was ever created under it. A member that lost its log may have fo
 it gets a new ID.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from contextlib import closing, suppress

@@ -9,8 +9,6 @@ Absent instances are probed in a separate task. The probe of a dead machine last
 would otherwise delay every round, and with it the news of the next failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """The parts of `ClusterMember` that bootstrapping, the monitor and the admin API use."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Protocol
 

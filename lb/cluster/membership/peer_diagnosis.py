@@ -5,8 +5,6 @@ A running member may still vote, so it must not be declared lost. It is therefor
 address over a separate connection, regardless of the state of the persistent peer connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import field, replace
 

@@ -1,7 +1,5 @@
 """The rule that a member cannot change its name while other members know it by that name."""
 
-from __future__ import annotations
-
 from lb.cluster.log.last_known_good import LastGoodFile
 from lb.cluster.membership.member_identity import IdentityAndLogFiles, MemberStage
 from lb.config.sections.schema import Config

@@ -7,8 +7,6 @@ a new member ID, and takes over its old name once the old member no longer respo
 embedded log, traffic is routed by the last good registry until the instance has joined.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Protocol

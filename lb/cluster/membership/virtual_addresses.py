@@ -1,7 +1,5 @@
 """Finds out which members hold the cluster's virtual addresses. Another program moves the addresses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 

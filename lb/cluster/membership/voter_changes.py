@@ -7,8 +7,6 @@ with the role "auto" take part. docs/design/consensus.md explains the order of t
 safe.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace

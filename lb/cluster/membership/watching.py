@@ -6,8 +6,6 @@ ping twice a second, and poll each other's status every two seconds. Any other m
 long as the leader is in contact with it. It is polled rarely, and sends its status when that changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Final

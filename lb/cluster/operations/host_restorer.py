@@ -5,8 +5,6 @@ The instance that receives the backup stores the batches of names before it prop
 proposes them until all are applied, also after a loss of quorum or its own restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from pathlib import Path

@@ -5,8 +5,6 @@ On the leader, each is a direct call. A follower forwards the request to the lea
 reply or raises its error.
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 from lb.cluster.log.registry_store import NoQuorum, RefusedError, UnknownOutcome, raise_if_refused

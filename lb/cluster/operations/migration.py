@@ -6,8 +6,6 @@ That state is copied with a bumped revision. Each instance then switches when it
 changed, and routes by its current registry until then.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

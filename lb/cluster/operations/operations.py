@@ -4,8 +4,6 @@ Cluster status, operator commands and peer RPC handlers, available on every inst
 Operations that must run on the leader are in `leader_rpc`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -5,8 +5,6 @@ Nothing is sent while no upstream has `primary`. The rules are in `balance.prima
 `control.traffic.connection_rules` applies the result to the workers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

@@ -5,8 +5,6 @@ Recovery from one instance's state is refused while other voters could still com
 Whenever the registry may have lost writes, its revision is bumped: see `lb.registry.revision_bump`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any

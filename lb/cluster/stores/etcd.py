@@ -7,8 +7,6 @@ A watch can stall, be cancelled, or wait for a revision from a different history
 always restarted from a range read, and the reader also polls the last position.
 """
 
-from __future__ import annotations
-
 import secrets
 import ssl
 from base64 import b64decode, b64encode

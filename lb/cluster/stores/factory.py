@@ -1,7 +1,5 @@
 """Create the store adapter that the config selects. Each adapter is imported only when it is used."""
 
-from __future__ import annotations
-
 import ssl
 from functools import partial
 

@@ -5,8 +5,6 @@ Every member that replays the entries from a snapshot reaches the same registry.
 entries as opaque bytes. It assigns their positions, which increase but need not be consecutive.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Sequence
 from typing import Protocol
 

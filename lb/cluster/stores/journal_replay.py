@@ -10,8 +10,6 @@ and claims the next term if the leader does not respond. Leader-only items carry
 ignored after it ends. Safety therefore depends on neither clocks nor the store's leases.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Sequence

@@ -10,8 +10,6 @@ If the store's history diverges from the one applied here, because the store was
 backup or wiped, the replica stops applying entries and calls `on_diverged`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Snapshots and log compaction in an external store. Only the leader saves snapshots and compacts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

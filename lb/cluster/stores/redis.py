@@ -6,8 +6,6 @@ Fencing tokens could then be issued twice. The server's settings are therefore c
 and reconnecting, and an unsafe server is rejected with an explanation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Iterable, Sequence

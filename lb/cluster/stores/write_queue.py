@@ -1,7 +1,5 @@
 """The queue that batches items for an external store (group commit)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextlib import suppress

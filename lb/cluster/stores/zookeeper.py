@@ -10,8 +10,6 @@ kazoo runs its own threads, and the event loop never blocks on them. No request 
 kazoo is disconnected, because it would queue each one and block at the 279th.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """How long to wait before repeating work that costs the other instances CPU time. This module does no I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 RETRY_S_PER_PEER: Final = 0.15

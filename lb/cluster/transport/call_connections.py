@@ -6,8 +6,6 @@ has given up. Otherwise, instances that are short of CPU time would keep discard
 are nearly complete, and their retries would cause the overload that makes them fail.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Sequence
 from contextlib import asynccontextmanager

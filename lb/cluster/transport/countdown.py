@@ -5,8 +5,6 @@ If a process is short of CPU time, all its handshakes advance in turns and finis
 timeout would end them all shortly before that, and their repetitions would meet the same fate.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -8,8 +8,6 @@ Integers are little-endian. TLS provides confidentiality and integrity for the s
 `connection` interprets the frames, and docs/design/formats.md specifies their bodies.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from enum import IntEnum

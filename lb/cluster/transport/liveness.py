@@ -9,8 +9,6 @@ connection is therefore *quiet*, and is pinged rarely, while it is unused and an
 peer (see `lb.cluster.membership.watching`). Every `now` argument is monotonic time in seconds.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Logs each problem with a peer once, although the attempts to connect go on."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

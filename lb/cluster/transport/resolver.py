@@ -6,8 +6,6 @@ has only two. A lookup therefore continues after its caller gives up, and the re
 that retry soon afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

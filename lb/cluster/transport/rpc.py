@@ -6,8 +6,6 @@ later version can add a field if it gives that field a default. Everything else 
 strictly, so that no other code has to check the shape of a peer's message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import cache
 from typing import Any, ClassVar, Self, dataclass_transform, get_args

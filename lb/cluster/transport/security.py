@@ -8,8 +8,6 @@ With a shared secret, the certificate is random. A certificate or a pre-shared k
 the secret would let an attacker test guesses of the secret offline.
 """
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import field
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Errors in the chains of upstreams that `failover` forms."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from lb.balance.failover import TIERS_MAX

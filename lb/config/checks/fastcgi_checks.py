@@ -1,7 +1,5 @@
 """Errors and warnings for FastCGI, whose settings are divided between a route and its upstreams."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

@@ -10,8 +10,6 @@ cases are harmless and are accepted (see docs/design/decisions/0068-accepted-set
 - The setting tunes a feature that the same table explicitly turns off.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Iterator

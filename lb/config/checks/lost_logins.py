@@ -1,7 +1,5 @@
 """Rejects a route that takes requests from a protected route, and neither repeats nor skips its checks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain
 

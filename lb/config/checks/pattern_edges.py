@@ -5,8 +5,6 @@ An expression is expanded into outlines, in which `*` stands for anything but li
 For example, `^/a/.+[.]jpe?g$` has the outlines `^/a/*.jpg$` and `^/a/*.jpeg$`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import lru_cache

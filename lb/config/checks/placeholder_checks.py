@@ -1,7 +1,5 @@
 """Finds the placeholders of the `headers` plugin that would pass on what another setting withholds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Checks that the registry can hold the upstreams and backends of a config."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from lb.config.sections.schema import Config

@@ -1,7 +1,5 @@
 """Rejects a config that leaves out a setting for which no default is safe."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

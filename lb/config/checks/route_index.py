@@ -1,7 +1,5 @@
 """Finds the routes that compete with a route, so that no check compares all pairs of routes."""
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Converts the config's routes and listeners to the router's model, for every check that needs that."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Iterator, Mapping

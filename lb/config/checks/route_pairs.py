@@ -1,7 +1,5 @@
 """Pairs each protecting route with the routes that take precedence over it and serve its requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 

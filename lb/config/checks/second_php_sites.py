@@ -1,7 +1,5 @@
 """Rejects a second site for a PHP application that would run the scripts which the first one leaves out."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

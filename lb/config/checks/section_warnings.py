@@ -1,7 +1,5 @@
 """Warnings about listeners, upstreams, tokens and clusters that are valid, but probably unintended."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Sequence
 

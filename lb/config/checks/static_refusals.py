@@ -1,7 +1,5 @@
 """Recognises the refusals that a route without backends makes by itself, and so cannot lose."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

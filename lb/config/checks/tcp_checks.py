@@ -4,8 +4,6 @@ Errors and warnings for TCP listeners and passthrough routes.
 Accord does not parse these connections as HTTP, so a setting that needs a request is an error on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

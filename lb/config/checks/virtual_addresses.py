@@ -1,7 +1,5 @@
 """Checks that the other settings let a virtual address reach a listener and fail over."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

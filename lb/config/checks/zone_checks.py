@@ -1,7 +1,5 @@
 """Checks that `[zones]` and `instance.zone` put this instance in a zone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from lb.config.sections.schema import Config

@@ -1,7 +1,5 @@
 """Describes the differences between two configs, and which of them need a restart."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import field

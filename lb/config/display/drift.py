@@ -1,7 +1,5 @@
 """Compares the backends of a running instance with those in a config file."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 from typing import Any, Final
 

@@ -7,8 +7,6 @@ keepalived's `nopreempt` would prevent that move too, and a check without a weig
 without a holder if it failed on every member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import ip_address
 from string import Template

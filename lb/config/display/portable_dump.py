@@ -4,8 +4,6 @@ Dumps a running config for `lb config diff`, which validates it, perhaps with an
 A CI job keeps its copy of `lb` while the instances are upgraded, so unused keys must be left out.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from lb.config.sections.routes import Route

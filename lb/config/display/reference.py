@@ -1,7 +1,5 @@
 """Generates docs/reference/config.md from the config schema; `make docs` runs it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from textwrap import dedent

@@ -1,7 +1,5 @@
 """Access to the sample config file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from lb.errors import OperatorError

@@ -1,7 +1,5 @@
 """A short example for each section of the configuration reference. The tests load each one as a config."""
 
-from __future__ import annotations
-
 from typing import Final
 
 SECTION_EXAMPLES: Final = {

@@ -1,7 +1,5 @@
 """Puts the sites back into the dump of a loaded config, in which they have been expanded."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from typing import Any, Final

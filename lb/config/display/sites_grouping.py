@@ -1,7 +1,5 @@
 """Finds the sites in the flat routes of a loaded config, so that changes can be described by site."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import field

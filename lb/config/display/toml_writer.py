@@ -1,7 +1,5 @@
 """A minimal TOML writer for `lb config show`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The syntax of a line of `fastcgi.env_file`."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Checks the files that the logs are written to."""
 
-from __future__ import annotations
-
 import glob
 import os
 from collections.abc import Iterator

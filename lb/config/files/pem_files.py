@@ -1,7 +1,5 @@
 """Recognises what is wrong with a file that should have a certificate chain or a key in PEM format."""
 
-from __future__ import annotations
-
 import os
 import re
 from codecs import BOM_UTF8

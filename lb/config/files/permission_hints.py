@@ -1,7 +1,5 @@
 """Hints for permission errors: commands for root that give the service's user read access."""
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd

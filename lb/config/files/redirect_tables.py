@@ -5,8 +5,6 @@ Like an error page, a table reaches the workers by its digest, and only once, ho
 Errors quote no line of a file, because a rollout could otherwise read files through them.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import re

@@ -1,7 +1,5 @@
 """Checks the service of each `forward_auth` entry against the rest of the config."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Compares the plugin code that a config uses with that of a running instance, without running any."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import sha256
 

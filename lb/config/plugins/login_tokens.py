@@ -8,8 +8,6 @@ If Accord reaches the provider directly, a token for its upstream must still set
 users send their passwords there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Checks that the provider's redirect reaches an `oidc` entry that can finish each entry's login."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ Validates a plugin's settings (the keys next to `use`) against the plugin's `Con
 `Section`, which gives it the same units, errors and hints as the rest of the config file.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import sys

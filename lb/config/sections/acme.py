@@ -1,7 +1,5 @@
 """Schema of `[acme]`, `[acme_dns]` and listener certificates, which come from files or an ACME CA."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Iterable, Iterator

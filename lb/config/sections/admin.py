@@ -1,7 +1,5 @@
 """Schema of `[admin]`: the admin API's address, TLS settings and tokens."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import field_validator, model_validator

@@ -1,7 +1,5 @@
 """Schema of `[cluster]`: the members, and how they authenticate each other."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import Annotated, Literal, get_args

@@ -1,7 +1,5 @@
 """The config schema of a route's `fastcgi` table."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any, Final, Literal
 

@@ -1,7 +1,5 @@
 """Schema of `[kubernetes]`: access to the API server for service discovery."""
 
-from __future__ import annotations
-
 import os
 from typing import Annotated, Final
 from urllib.parse import urlsplit

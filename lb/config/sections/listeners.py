@@ -1,7 +1,5 @@
 """The config schema of `[listener.NAME]`."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import Field, field_validator, model_validator

@@ -1,7 +1,5 @@
 """Schema of `[notify]`: the webhook that receives a message when an alarm starts or ends."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import model_validator

@@ -1,7 +1,5 @@
 """Validates the lower-case header names that a listener accepts from trusted proxies."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.config.values.value_errors import value_error

@@ -1,7 +1,5 @@
 """The config schema of a site's `runtime_hosts`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import Annotated

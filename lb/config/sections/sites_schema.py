@@ -5,8 +5,6 @@ These classes check each value. The combinations of route keys are checked after
 a route has everything that it inherits.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 from pydantic import field_validator, model_validator

@@ -1,7 +1,5 @@
 """Settings for an external store (etcd, ZooKeeper or Redis) that holds the registry."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final, Literal, cast
 

@@ -1,7 +1,5 @@
 """Schema of `[upstream.NAME]`: backends, health checks, retries, timeouts and limits."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Annotated, Any
 

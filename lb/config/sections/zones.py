@@ -1,7 +1,5 @@
 """Schema of `[zones]`: the networks of each rack or availability zone."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from ipaddress import ip_network
 from itertools import pairwise

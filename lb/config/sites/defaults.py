@@ -1,7 +1,5 @@
 """Combines `[site_defaults]` with a site, which gives up a shared rule only by naming it in `skip`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.config.sections.sites_schema import Site, SiteDefaults

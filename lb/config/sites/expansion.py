@@ -13,8 +13,6 @@ A site `shop` becomes these routes:
 Every listener thus has a route for all requests of a site, and none falls through to another host.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from lb.config.sections.sites_schema import ANY_HOST, Site, SiteDefaults

@@ -1,7 +1,5 @@
 """Assigns listeners to sites, creates the implicit listeners, and gives them the sites' certificates."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import field

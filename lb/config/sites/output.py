@@ -1,7 +1,5 @@
 """The input and the result of expanding sites."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import field
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """Decides which of a site's plugin entries each of its routes inherits."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Config errors with source positions, and their rendering as text."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any

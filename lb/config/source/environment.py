@@ -1,7 +1,5 @@
 """Expansion of `${VAR}` and `${VAR:-default}` in string values, after TOML parsing."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 

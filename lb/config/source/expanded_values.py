@@ -5,8 +5,6 @@ Whoever can edit a config or read its errors, as in a CI log, need not be allowe
 An error therefore quotes a value as it is written.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Locates the config file. Separate from `load`, so that `lb run` need not import pydantic."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """What a check has found in a config. Programs read these fields, and never the wording of a message."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import Enum
 from typing import TYPE_CHECKING, Final, Literal

@@ -8,8 +8,6 @@ harmless. Masking preserves lengths, because carets point into the line. `${NAME
 numbers of up to six characters are never masked.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from types import UnionType

@@ -6,8 +6,6 @@ leading comment line identifies the rollout. A rollout replaces everything in th
 config file except the sections in `LOCAL_SECTIONS`.
 """
 
-from __future__ import annotations
-
 import glob
 import json
 import os

@@ -1,7 +1,5 @@
 """Reads an instance's stored rollout for a load, and explains what to do if the load then fails."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Relates the key paths of generated tables to the key paths that were written in a site."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

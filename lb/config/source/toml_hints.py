@@ -1,7 +1,5 @@
 """Names the likely cause of a TOML syntax error."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

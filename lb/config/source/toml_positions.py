@@ -7,8 +7,6 @@ it parses values only far enough to find their ends.
 A path is the keys and list indexes that lead to a value: `("upstream", "api", "backends", 0)`.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections.abc import Callable

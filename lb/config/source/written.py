@@ -1,7 +1,5 @@
 """A config as the operator wrote it, from which another version of Accord can load the same config."""
 
-from __future__ import annotations
-
 from lb.config.source.rollout import StoredRollout
 from lb.support.fast_dataclass import dataclass
 

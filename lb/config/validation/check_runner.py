@@ -1,7 +1,5 @@
 """Runs a table of checks. The loader receives it as an argument, so a check can live in any higher layer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from enum import Enum, auto

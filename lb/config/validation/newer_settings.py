@@ -5,8 +5,6 @@ A vote alone does not keep a newer setting from an older member: one that is dow
 that does not know `{header:NAME}` takes it for plain text.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, Final

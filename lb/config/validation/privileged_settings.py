@@ -9,8 +9,6 @@ to backends also disclose what the daemon has read. The check needs only the tex
 A backend that such a caller adds or restores follows the same rule as one in its rollout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

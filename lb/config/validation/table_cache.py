@@ -5,8 +5,6 @@ An unchanged table remains the same object. Later steps rely on that to skip it 
 `section.cached_per_section`. Checks that involve several tables or the disk are never cached.
 """
 
-from __future__ import annotations
-
 import marshal
 from collections.abc import Mapping, Sequence
 from dataclasses import field

@@ -5,8 +5,6 @@ So that one run finds every error, invalid values are removed and the cross-tabl
 rest. Errors that only result from such a removal are suppressed.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence

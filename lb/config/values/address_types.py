@@ -1,7 +1,5 @@
 """The value types of network addresses. `lb.config.values.addresses` has their parsers."""
 
-from __future__ import annotations
-
 from lb.config.values.addresses import BadAddressError, parse_backend_address, parse_ip, parse_listen_address
 from lb.config.values.value_errors import quote_value, value_error
 from lb.config.values.value_types import ValueType, is_number

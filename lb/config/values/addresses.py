@@ -1,7 +1,5 @@
 """Parsing of listen and backend addresses, shared by the config file, CLI and admin API."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from urllib.parse import urlsplit

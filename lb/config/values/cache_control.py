@@ -1,7 +1,5 @@
 """The value type of a route's `cache_control`."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

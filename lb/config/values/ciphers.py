@@ -4,8 +4,6 @@ Validation of a listener's `tls_ciphers`.
 OpenSSL silently skips the entries of a cipher list that it does not know, so each one is checked here.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Config value types that describe requests: hosts, paths, methods, headers, statuses."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

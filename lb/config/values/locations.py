@@ -1,7 +1,5 @@
 """Recognises a redirect target that was meant as a URL, but that a browser resolves as a relative path."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

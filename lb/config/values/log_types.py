@@ -1,7 +1,5 @@
 """The value types of the log settings."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Config value types for a route's `header`, `cookie` and `query` conditions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

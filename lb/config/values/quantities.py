@@ -1,7 +1,5 @@
 """The value types that have a unit: durations, sizes, data rates and percentages."""
 
-from __future__ import annotations
-
 import re
 from decimal import Decimal
 from typing import Any

@@ -1,7 +1,5 @@
 """Removes the secrets that can be recognised in any text, such as the password of a URL."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """The base class of config tables, and helpers that declare their keys."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import wraps

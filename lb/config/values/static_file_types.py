@@ -1,7 +1,5 @@
 """Config value types for a route's static file keys."""
 
-from __future__ import annotations
-
 from lb.config.values.value_errors import quote_value, suggestion_hint, value_error
 from lb.config.values.value_types import PublicText, Text, ValueType
 

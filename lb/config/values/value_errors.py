@@ -1,7 +1,5 @@
 """Builds the error for an invalid value in the config file."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from datetime import date, time

@@ -6,8 +6,6 @@ can be passed to another process, and provides its JSON Schema. A string that co
 accepted as an integer, because `weight = "${WEIGHT}"` can only produce a string.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

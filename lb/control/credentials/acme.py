@@ -1,7 +1,5 @@
 """The components that obtain certificates from an ACME CA. Only a controller that needs them imports this."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from lb.certificates.account_mover import AccountMover

@@ -7,8 +7,6 @@ because the commit index is persisted only with the next entry. The revision and
 identify such duplicates.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import Final

@@ -6,8 +6,6 @@ rollouts, leader changes and certificate changes. Entries are retained for a mon
 restarts. The complete event stream for programs, `/v1/events`, is implemented elsewhere.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

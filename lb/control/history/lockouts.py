@@ -1,7 +1,5 @@
 """Reports the start and the end of the lockouts of `login_limit` in the log and in the change history."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from time import monotonic

@@ -1,7 +1,5 @@
 """The admin API request that reverts a change, and whether a later change has made it obsolete."""
 
-from __future__ import annotations
-
 from math import ceil
 from typing import NamedTuple
 from urllib.parse import quote, unquote, urlencode

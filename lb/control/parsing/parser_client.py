@@ -7,8 +7,6 @@ stopped when the reloads stop, because it holds a seventh of an idle instance's 
 config it keeps running, because it remembers the config and so makes the next reload much cheaper.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

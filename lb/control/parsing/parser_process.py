@@ -11,8 +11,6 @@ the controller early in its startup (see `fork_parser`). Later parsers run as
 `python -m lb.control.parsing.parser_process`.
 """
 
-from __future__ import annotations
-
 import gc
 import io
 import json

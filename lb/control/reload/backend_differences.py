@@ -4,8 +4,6 @@ Finds the differences between the active config's backend lists and the registry
 They are derived from the current state, so they are reported for as long as they exist.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Final

@@ -1,7 +1,5 @@
 """Warns about backends whose state after a reload is not what the config file suggests."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Sequence
 
 from lb.edits.file_edits import (

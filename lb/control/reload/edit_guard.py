@@ -4,8 +4,6 @@ Refuses a config that would undo a command, or warns if it is too late for that.
 `lb.edits.undone_commands` finds the commands. This module supplies its inputs, and applies the exceptions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from itertools import islice

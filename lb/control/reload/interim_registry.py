@@ -5,8 +5,6 @@ An upstream that returns to the config still has its former backends in the regi
 has renamed is not in maintenance mode there yet. Without a quorum, that can last for long.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import field
 

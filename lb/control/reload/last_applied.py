@@ -5,8 +5,6 @@ The record of an upstream is retained if the upstream, or its backend list, is r
 file. If the same list is added again, it does not count as an edit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Mapping

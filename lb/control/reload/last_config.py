@@ -1,7 +1,5 @@
 """Stores the names in the last active config, from which a start learns what its file has changed."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -5,8 +5,6 @@ Its own file may lack the rollout's logins and denials. An empty file in the dat
 as new, so that a crash, a restart or an upgrade does not end the wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Remembers the cluster's previous backend lists, so that a rollback restores them and no older ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 

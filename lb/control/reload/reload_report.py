@@ -1,7 +1,5 @@
 """Describes the outcome of a reload, for its response and for the log."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

@@ -5,8 +5,6 @@ The config was valid once, but a file may have gone since, or an upgrade may hav
 would store it all the same, and could then not start again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

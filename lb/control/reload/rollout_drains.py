@@ -1,7 +1,5 @@
 """Proposes the commands for the deployed backends that rollouts replace. See `lb.edits.replaced_backends`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -6,8 +6,6 @@ ago is easily forgotten. So if a reload changes a route's `upstream`, the file w
 backend weights. A reload that leaves the setting unchanged does not affect the split.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

@@ -7,8 +7,6 @@ of preview environments, would eventually fill the registry. If new upstreams do
 ones are evicted that no member's config uses and whose backends all came from config files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence

@@ -1,7 +1,5 @@
 """The leader's task that advances deploys. It keeps only timers, which a new leader restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ that they never all withdraw automatically. A member that reaches only some back
 ready. Otherwise one failing upstream could shift the whole load to the last member to notice.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from itertools import islice

@@ -1,7 +1,5 @@
 """Creates the local admin socket, and the file by which the `lb` command recognises its instance."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Starts the controller's long-running tasks. A feature's tasks start only when it is first used."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """The controller's links to its workers: dispatches their reports and broadcasts queries."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Decides whether a backend gets an HTTP-01 challenge (RFC 8555 8.3) for a name that Accord manages."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Iterable

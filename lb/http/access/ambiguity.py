@@ -22,8 +22,6 @@ A path that a site's `deny` covers in some reading may get 403 instead of 400. A
 the request's `work_budget`, which is the only limit on their number.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The URL prefixes at which routes serve directories, and show the pages of the scripts in them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from lb.http.access.rewrite_analysis import target_shapes

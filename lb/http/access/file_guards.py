@@ -22,8 +22,6 @@ The rate limits of a script or a page are applied, and are no reason to refuse a
 The rules of another site apply only to the files in its own directory; see `inner_sites`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The URLs that one file has under the routes whose directories contain it."""
 
-from __future__ import annotations
-
 from lb.http.files.static_paths import CODINGS, HTML_SUFFIX, INDEX, is_hidden
 from lb.http.routes.match import missing_checks
 from lb.http.routes.route_patterns import path_matches

@@ -8,8 +8,6 @@ Some servers also ignore such a rest after a static file. Most file servers send
 Accord cannot see a backend's files, so like those in `loose_paths`, these readings only add protection.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from itertools import islice

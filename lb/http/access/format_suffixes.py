@@ -6,8 +6,6 @@ Rails and Django REST framework run the same action for `/users` and `/users.jso
 takes effect before the backend notices an unknown format, so there any extension counts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@ The router is asked how that site would treat a stranger's plain GET request for
 directory are exempt, because each evidently has its own rules for it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from functools import lru_cache

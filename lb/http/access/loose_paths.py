@@ -8,8 +8,6 @@ Other backends distinguish such paths, so a loose match can only add protection.
 other backends, and never takes a plugin away from the request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

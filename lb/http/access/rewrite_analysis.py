@@ -8,8 +8,6 @@ that a target has endless URLs. For such a rule, `target_shapes` gives an upper 
 A *shape* is a path in which `WILDCARD` stands for any text. It is also a valid example of such a path.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Sequence
 from typing import Final

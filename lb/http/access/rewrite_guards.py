@@ -11,8 +11,6 @@ protect a target without seeing a request for it:
 Only `exposes` waives such a rule. No exception is inferred from the form of a rewrite.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

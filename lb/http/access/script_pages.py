@@ -1,7 +1,5 @@
 """Which application a FastCGI route runs, and by which URLs its scripts and pages are known."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

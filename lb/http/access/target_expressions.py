@@ -5,8 +5,6 @@ If a rewrite drops `/api/[^/]+`, a rule for `^/api/v1/admin/` protects the targe
 `rewrite_analysis` know only an expression's literal start, so they would often claim every target.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

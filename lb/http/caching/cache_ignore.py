@@ -5,8 +5,6 @@ They are removed from the forwarded request, and not only from the cache key. A 
 cannot base a response on a value that the cache disregards.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

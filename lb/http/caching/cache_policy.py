@@ -9,8 +9,6 @@ freshness from Last-Modified.
 Throughout this module, `lines` are the forwarded header lines of a message, each preceded by CRLF.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from string import punctuation

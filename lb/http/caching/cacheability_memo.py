@@ -6,8 +6,6 @@ that decide cacheability. Those make up a response's signature. A header that th
 the signature lacks, could get a private response stored, so a test compares the two sets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -5,8 +5,6 @@ A request that modifies a URL can take another route than the requests that read
 routes select by method. Each caching route also ignores its own set of query parameters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

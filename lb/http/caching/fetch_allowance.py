@@ -4,8 +4,6 @@ Limits the large bodies that the cache fetches while no client receives them.
 Otherwise, a request for one byte of each of many URLs would make the backend send every body in full.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.net.ip import subscriber_network

@@ -1,7 +1,5 @@
 """Why a response is not cached. Code compares a reason's `cause`, and only operators read its `text`."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 

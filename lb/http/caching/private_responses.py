@@ -1,7 +1,5 @@
 """Keeps a response out of the shared caches in front of Accord, such as those of a CDN."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.http.headers import Headers

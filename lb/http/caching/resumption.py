@@ -5,8 +5,6 @@ Parts of responses may be combined only if they share a strong validator (RFC 91
 `lines` are the forwarded header lines of a message, each preceded by CRLF.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

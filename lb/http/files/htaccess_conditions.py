@@ -1,7 +1,5 @@
 """Judges the conditional sections of an `.htaccess` file, such as `<IfModule>`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

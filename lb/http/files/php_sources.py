@@ -5,8 +5,6 @@ A PHP application keeps its scripts, and the passwords in them, next to its stat
 backends may offer downloads, so its `.phar` files are served, and its `.inc` files unless they are PHP.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Recognises a `files` directory that is a whole PHP project, of which only a subdirectory is public."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

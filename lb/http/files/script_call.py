@@ -1,7 +1,5 @@
 """The script that a request runs on a FastCGI backend. `lb.fastcgi.scripts` chooses it."""
 
-from __future__ import annotations
-
 
 class ScriptCall:
     """

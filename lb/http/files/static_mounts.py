@@ -5,8 +5,6 @@ The file name comes from the rewritten path. A redirect must use the path that t
 because the client resolves relative links against that path.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

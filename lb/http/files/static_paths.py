@@ -6,8 +6,6 @@ route's directory. MIME types come from a built-in table, because /etc/mime.type
 machines.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Decides for which server names (SNI) a listener with `client_auth = "request"` asks for a certificate."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.http.routes.host_patterns import patterns_that_cover

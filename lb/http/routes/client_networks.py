@@ -1,7 +1,5 @@
 """Compares the `client` conditions of routes. Each is a list of canonical networks, or "unix"."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import ip_network

@@ -1,7 +1,5 @@
 """Finds the wildcards that cover a host name, in routes and in certificates."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 

@@ -6,8 +6,6 @@ and URL parsers decode escapes, so `a.example,x` could reach the application of 
 a route for other hosts.
 """
 
-from __future__ import annotations
-
 from ipaddress import IPv6Address
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The values of a header, cookie or query parameter, prepared for matching."""
 
-from __future__ import annotations
-
 from functools import cached_property
 
 

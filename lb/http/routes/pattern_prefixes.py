@@ -4,8 +4,6 @@ What the text of a normalised path pattern proves about the start of the paths t
 A regular expression that is too intricate for these functions proves nothing.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

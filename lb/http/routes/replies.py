@@ -1,7 +1,5 @@
 """The responses that follow from routing alone."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Describes why a route does or does not match a request, for `lb explain`."""
 
-from __future__ import annotations
-
 from lb.http.paths import decode_path
 from lb.http.routes.route_patterns import (
     applies_to_listener,

@@ -1,7 +1,5 @@
 """The order of precedence among the routes that match a request."""
 
-from __future__ import annotations
-
 from lb.http.routes.client_networks import count_addresses
 from lb.http.routes.route_patterns import header_cookie_query_patterns, normalise_path_pattern
 from lb.http.routes.value_patterns import PatternKind

@@ -1,7 +1,5 @@
 """The host, path and value patterns of a single route. `routing` chooses among routes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from lb.http.paths import decode_path, fold_case, normalise_path

@@ -1,7 +1,5 @@
 """The tables in which `routing` looks up a route by its host and path."""
 
-from __future__ import annotations
-
 from bisect import insort
 from collections.abc import Iterator
 from typing import Final

@@ -20,8 +20,6 @@ Paths are matched in their normal form (see `paths`), so that an alternative spe
 a rule. `ambiguity` checks the other ways in which a backend may read a request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from zlib import crc32
 

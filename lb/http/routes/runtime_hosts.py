@@ -6,8 +6,6 @@ A request for one of the site's names is routed as a request for that placeholde
 always takes precedence: a name that it covers is not served by its site at all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 

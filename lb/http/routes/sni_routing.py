@@ -5,8 +5,6 @@ This applies to TCP listeners, and to HTTP listeners that have a passthrough rou
 an exact name takes precedence over the longest wildcard, and that over a route without hosts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from lb.http.routes.host_readings import HOST_LENGTH_MAX

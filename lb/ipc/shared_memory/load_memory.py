@@ -1,7 +1,5 @@
 """The shared memory of the load records. The supervisor owns it, so the records outlive any worker."""
 
-from __future__ import annotations
-
 import mmap
 import os
 

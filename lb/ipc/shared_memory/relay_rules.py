@@ -17,8 +17,6 @@ exits. The controller therefore needs no list of the workers, and never waits fo
     _CLAIMS + hash       The worker may still have connections to a departed endpoint.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Collection, Mapping

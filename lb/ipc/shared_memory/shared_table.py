@@ -23,8 +23,6 @@ call `memory_fence` between them.
 The table does not support resizing, counting or deletion. Its size is fixed at startup.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

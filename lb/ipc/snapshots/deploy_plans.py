@@ -1,7 +1,5 @@
 """What workers need to know about the deploys that are dividing traffic."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 

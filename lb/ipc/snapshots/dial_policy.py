@@ -9,8 +9,6 @@ Apart from loopback, this machine's own addresses are not restricted here. The A
 a forbidden address, because an error would tell the caller what a name resolves to.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
 from typing import Final

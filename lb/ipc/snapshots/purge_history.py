@@ -9,8 +9,6 @@ An unsafe request invalidates only the URLs that a route caches at that time. Wh
 cache more, its earlier responses for those URLs are therefore purged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """Makes a listener present each site's own certificate, although others may also be valid for its hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 from lb.http.routes.host_patterns import wildcard_for

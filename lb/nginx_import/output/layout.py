@@ -1,7 +1,5 @@
 """Names the parts of a draft, and moves what routes have in common to their site."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Loads a draft as `lb check` would, but without the certificates and password files that it names."""
 
-from __future__ import annotations
-
 import os
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Makes a draft load: it confirms what nginx permits, and closes whatever else the
 Each route has all the checks of its nginx location, so `skip` and `exposes` open nothing that nginx refuses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from copy import deepcopy
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Moves what every site has to `[site_defaults]`."""
 
-from __future__ import annotations
-
 from itertools import takewhile
 from typing import Final
 

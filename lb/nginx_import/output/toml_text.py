@@ -1,7 +1,5 @@
 """Writes the tables of a config, and the report about it, as TOML."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 

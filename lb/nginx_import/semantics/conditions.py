@@ -1,7 +1,5 @@
 """Evaluates variables, `map` blocks and the conditions of `if` for a class of requests."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

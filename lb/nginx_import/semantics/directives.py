@@ -1,7 +1,5 @@
 """Classifies directives. One that no list names may refuse requests, so it closes its block."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Final

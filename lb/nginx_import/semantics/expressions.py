@@ -1,7 +1,5 @@
 """Converts nginx's regular expressions to RE2, and finds out which paths they can match."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from functools import lru_cache

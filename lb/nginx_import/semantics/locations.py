@@ -5,8 +5,6 @@ At each level, nginx finds the longest prefix, and searches within it. Unless th
 or an expression, or the prefix has `^~`, nginx then tries the level's expressions in their order.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from enum import Enum

@@ -1,7 +1,5 @@
 """Runs nginx's rewrite phase and its choice of a location for a class of requests."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """Accounts for each directive: it is translated, needless, or listed with a reason."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import NamedTuple
 

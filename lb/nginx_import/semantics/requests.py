@@ -4,8 +4,6 @@ Describes a class of requests, and records what a server's rules ask about it.
 The importer runs the rules once for each combination of the answers, instead of once for each request.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The addresses and host names of `server` blocks."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Texts with variables, as far as their values are known before a request arrives."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

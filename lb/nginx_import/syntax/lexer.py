@@ -5,8 +5,6 @@ The lexers of crossplane and its fork ngxparse disagree with nginx: they end a w
 beyond ASCII, and read some Lua blocks as directives. A misread rule could open a path, so they are not used.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Builds the tree of an nginx config, and inlines its includes."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Final

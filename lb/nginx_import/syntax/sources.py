@@ -1,7 +1,5 @@
 """Finds the files of an nginx config, on disk or in the output of `nginx -T`."""
 
-from __future__ import annotations
-
 import glob
 import os
 import re

@@ -1,7 +1,5 @@
 """The tree of directives that an nginx config consists of."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final

@@ -1,7 +1,5 @@
 """Translates nginx's access phase: rate limits, address rules and logins."""
 
-from __future__ import annotations
-
 import os
 import re
 from functools import lru_cache

@@ -6,8 +6,6 @@ response. It answers 400 if a cookie or parameter in another letter case would a
 backend or a file. This module deals with the remaining cases.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import Final

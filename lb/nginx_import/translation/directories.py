@@ -1,7 +1,5 @@
 """Translates `root` and `alias`, and the scripts of `fastcgi_pass`."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The parts of a config before they are named and arranged."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Finds out which files a block tries, and where the requests for missing files go."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

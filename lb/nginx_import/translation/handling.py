@@ -1,7 +1,5 @@
 """Translates what happens to one class of requests after nginx's rewrite phase."""
 
-from __future__ import annotations
-
 import re
 from copy import deepcopy
 from dataclasses import replace

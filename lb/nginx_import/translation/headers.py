@@ -1,7 +1,5 @@
 """Translates the directives that set, add and hide headers."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Translates `listen` directives, and the servers of a `stream` block."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from lb.nginx_import.semantics.directives import advice_if_harmless, is_needless, reason_for_unknown

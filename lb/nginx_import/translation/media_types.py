@@ -1,7 +1,5 @@
 """Translates `default_type`, which nginx uses if the extension of the request's path gives no media type."""
 
-from __future__ import annotations
-
 from pathlib import PurePosixPath
 from typing import Final
 

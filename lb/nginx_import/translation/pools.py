@@ -1,7 +1,5 @@
 """Translates the address in `proxy_pass` and its relatives, and `upstream` blocks."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

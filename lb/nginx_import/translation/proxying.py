@@ -1,7 +1,5 @@
 """Translates `proxy_pass` and `grpc_pass`: the backend, and the path and Host header that it gets."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

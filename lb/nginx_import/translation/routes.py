@@ -1,7 +1,5 @@
 """Translates the locations of a server into routes that Accord tries in the same order."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Translates servers into sites: one for each set of host names and listeners that behave alike."""
 
-from __future__ import annotations
-
 import os
 import re
 from copy import copy

@@ -1,7 +1,5 @@
 """Writes nginx's values with the placeholders of Accord's plugins."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

@@ -5,8 +5,6 @@ Accord cannot negate a condition, and prefers the route with the most conditions
 from the fewest conditions to the most, and one gets a route only if the earlier routes would mishandle it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import combinations
 from typing import Final, NamedTuple

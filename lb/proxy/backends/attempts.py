@@ -13,8 +13,6 @@ their upstream belongs to `Attempts`:
 Every `now` argument is monotonic time in seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import ceil
 from time import monotonic

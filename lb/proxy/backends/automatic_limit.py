@@ -9,8 +9,6 @@ some of its prompt ones are examined.
 Every `now` and `started` argument is monotonic time in seconds.
 """
 
-from __future__ import annotations
-
 import logging
 from math import inf
 from typing import Final

@@ -5,8 +5,6 @@ A connection that has reached its lifetime is closed only after a DNS answer, wh
 replaced. These are subclasses, so that other backends do not pay for their checks.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from time import monotonic
 from typing import Final

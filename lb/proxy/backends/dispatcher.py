@@ -11,8 +11,6 @@ A full endpoint is not a failed one, so the limit changes when a request starts,
 Every `now` argument is monotonic time in seconds. `key`, `preferred` and `avoided` are as in `QueuedRequest`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 from heapq import heappop, heappush

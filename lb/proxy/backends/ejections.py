@@ -6,8 +6,6 @@ While no controller is connected, the worker decides by itself, and reports its 
 next controller.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable, Mapping

@@ -5,8 +5,6 @@ A request is in one tier at a time, whose balancer, queue, limits and deploy app
 supplies the rules and the budget for retries. Every `now` argument is monotonic time in seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Mapping, Sequence
 
 from lb.balance.retry import CONFIGURED_FAILURES, ERROR_KINDS, ROUTINE_FAILURES, Failure, RetryDecision

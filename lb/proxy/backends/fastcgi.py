@@ -15,8 +15,6 @@ response therefore keeps its place in `limits.requests_per_backend` until the sc
 of the body, but for no longer than the response timeout.
 """
 
-from __future__ import annotations
-
 import socket
 from asyncio import TimerHandle
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Logs the error output of an endpoint's scripts. By default, PHP-FPM keeps no other copy of it."""
 
-from __future__ import annotations
-
 import logging
 from time import monotonic
 from typing import Final

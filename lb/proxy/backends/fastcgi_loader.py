@@ -1,7 +1,5 @@
 """Imports the FastCGI connections and their pool when a config first uses them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from lb.proxy.backends.pool import Pool

@@ -5,8 +5,6 @@ No connection is reused, because an idle one would occupy a PHP worker. Since ev
 sockets are used directly: an asyncio transport and its task would cost more than the request itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -6,8 +6,6 @@ then share their `RequestFields`. Those keep the encoded variables, which are th
 connection.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.fastcgi.variables import append_variable, header_variables, script_variables, set_variable, with_env

@@ -5,8 +5,6 @@ The endpoints that will be usable are only predicted here. A balancer takes a pr
 exactly its own candidates, and otherwise builds one at once, so a wrong prediction never moves a key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from lb.balance import Balancer

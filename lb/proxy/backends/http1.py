@@ -4,8 +4,6 @@ An HTTP/1.1 connection to a backend. It carries one request at a time, and is po
 Methods are grouped by their caller: the event loop, the pool, or `Exchange`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import select
 import ssl

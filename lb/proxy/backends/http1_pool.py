@@ -1,7 +1,5 @@
 """The HTTP/1.1 connection pool of one endpoint. A connection carries one request at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from time import monotonic
 from typing import Final

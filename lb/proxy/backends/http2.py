@@ -11,8 +11,6 @@ connection to itself. That a backend has accepted one large request says little 
 because there are separate limits for the total size, for one field and for the number of fields.
 """
 
-from __future__ import annotations
-
 import asyncio
 import select
 from collections.abc import Callable, Mapping

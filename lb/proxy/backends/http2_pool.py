@@ -1,7 +1,5 @@
 """The HTTP/2 connection pool of one endpoint. Requests are multiplexed over few connections."""
 
-from __future__ import annotations
-
 import asyncio
 from math import ceil
 from time import monotonic

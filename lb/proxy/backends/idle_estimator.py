@@ -7,8 +7,6 @@ therefore stays below the shortest idle time observed. It raises that limit grad
 longer idle times only with requests that can be retried.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

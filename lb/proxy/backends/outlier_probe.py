@@ -9,8 +9,6 @@ The witness must succeed both before and after each failure of the suspect. Othe
 a common problem, such as a cold cache, would look like a difference between the two.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

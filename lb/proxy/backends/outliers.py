@@ -4,8 +4,6 @@ Outlier detection for one upstream in one worker: it records outcomes, and repor
 `lb.balance.outlier_evidence` has the rules. Every `now` and `started` is monotonic time in seconds.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from functools import partial

@@ -13,8 +13,6 @@ A trusted proxy, such as a CDN, can send the requests of many clients on one con
 connection is therefore also tied to the client's address, and is closed when another client appears.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.proxy.backends.endpoint import LiveEndpoint

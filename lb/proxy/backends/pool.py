@@ -4,8 +4,6 @@ Base class of the connection pools: connecting, TLS and settings.
 Every `now` argument is monotonic time in seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -1,7 +1,5 @@
 """Finds the endpoint for a request whose plugin prefers one endpoint or a whole backend."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection, Sequence
 

@@ -1,7 +1,5 @@
 """The order of the queued requests that wait for the same endpoints. Times are monotonic, in seconds."""
 
-from __future__ import annotations
-
 from heapq import heapify_max, heappop_max, heappush_max
 from math import inf
 

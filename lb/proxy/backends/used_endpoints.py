@@ -1,7 +1,5 @@
 """Tracks the endpoints that have attempts or connections in this worker, so that a tick can skip the rest."""
 
-from __future__ import annotations
-
 from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.telemetry.metrics import MetricsWriter
 

@@ -1,7 +1,5 @@
 """Puts one upstream's endpoints in their zones, and counts the attempts that each zone gets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from lb.model import ZoneMap

@@ -9,8 +9,6 @@ than remains free, so that one client's many bodies cannot take it all. Several 
 body that must not wait can evict one whose client transfers it very slowly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

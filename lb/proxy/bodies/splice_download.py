@@ -7,8 +7,6 @@ not read and the client's does not write. The client's protocol gets the same pa
 resume_writing() calls that its transport would make.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -9,8 +9,6 @@ Nothing here waits. Bytes that arrive later are read normally, and bytes that th
 accept immediately are returned to the caller. For downloads, see `splice`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterable

@@ -6,8 +6,6 @@ that no eviction or purge can take it away, and sends it through a local origin.
 implementation.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from enum import Enum
 

@@ -9,8 +9,6 @@ renews it. A killed or stopped worker therefore delays requests by at most `CLAI
 Timers run only while this worker has a claim or follows one. All times are monotonic seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from time import monotonic
 from typing import Final

@@ -6,8 +6,6 @@ shared with them, so requests for uncacheable responses are never serialised. Th
 after `WAIT_S_MAX`. Compare nginx's proxy_cache_lock. `claims` extends this to other workers' fetches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from time import monotonic
 from typing import Final

@@ -16,8 +16,6 @@ the fill, its writer locks the bytes of the file itself that it has written. The
 only with its last byte, so a shorter file without that lock will never be complete.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -6,8 +6,6 @@ and a strong validator (see `followers`), and wait for any other body while it k
 depends on the file alone, so a recording can be given up at any moment.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -7,8 +7,6 @@ body larger than `CHUNK_BYTES` is served by a per-request object that tracks the
 All times are monotonic seconds, which are the same in all workers.
 """
 
-from __future__ import annotations
-
 import marshal
 import struct
 from abc import abstractmethod

@@ -1,7 +1,5 @@
 """The response filter that updates the cache: storing, revalidation and stale-if-error."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from enum import Enum

@@ -5,8 +5,6 @@ Only a body with a length and a strong validator is read in this way, so that ve
 All times are monotonic seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from time import monotonic

@@ -1,7 +1,5 @@
 """The clients of a body that is being written: those who join its fill, and the one who caused it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from time import monotonic

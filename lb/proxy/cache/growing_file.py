@@ -1,7 +1,5 @@
 """A worker's view of a body that is still being written, by this worker or by another."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """The request that revalidates a stale entry, and what the response means for that entry (RFC 9111 4.3)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.http.caching.cache_policy import (

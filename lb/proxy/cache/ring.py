@@ -24,8 +24,6 @@ instead if they have been used since they were written (the CLOCK algorithm), or
 holds only replaced records.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

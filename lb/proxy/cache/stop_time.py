@@ -1,7 +1,5 @@
 """Works out how long an instance was stopped, so that its cached responses keep ageing meanwhile."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 CLOCK_STEP_S_MAX: Final = 1.0  # The wall clock may fall behind by this much, because NTP corrects it.

@@ -11,8 +11,6 @@ Memory that cannot be freed until a client has read it is "pinned". A reader is 
 Instead, a request goes to the backend if its reader would pin more than three quarters of that limit.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections import OrderedDict

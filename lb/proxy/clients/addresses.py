@@ -1,7 +1,5 @@
 """Peer and local addresses of client connections, taking the PROXY protocol into account."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Final

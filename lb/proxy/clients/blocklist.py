@@ -5,8 +5,6 @@ A blocked client's request gets a 403 on a connection that stays open, because c
 would cost a new handshake for each request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 from typing import Final

@@ -4,8 +4,6 @@ The interface between a request (exchange) and its client, shared by HTTP/1 and 
 `started` and `now` arguments are monotonic time, in seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from time import monotonic

@@ -1,7 +1,5 @@
 """Starts the graceful shutdown of an HTTP/2 client connection that has reached its maximum age."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Protocol
 

@@ -4,8 +4,6 @@ One stream of a client's HTTP/2 connection, presented to an exchange as a `Clien
 State that streams share (the socket, write order, flood limits, GOAWAY) is in `clients.http2`.
 """
 
-from __future__ import annotations
-
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 

@@ -5,8 +5,6 @@ The limits, timeouts, memory budget and graceful shutdown are those of HTTP/2, w
 The difference is that a response stays in this process until the client has acknowledged it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from time import monotonic, monotonic_ns
 from typing import TYPE_CHECKING, Final

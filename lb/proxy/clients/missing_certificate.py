@@ -1,7 +1,5 @@
 """The response to a request that lacks the client certificate that its route requires."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.http.reply import Reply

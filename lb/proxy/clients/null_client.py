@@ -6,8 +6,6 @@ But it can end in the middle of a call, for example when a write fails. The rest
 talks to this object.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.http.message import RequestHead, ResponseHead

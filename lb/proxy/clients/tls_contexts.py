@@ -11,8 +11,6 @@ A certificate's context takes about a millisecond to build, so it is built when 
 for it, and is kept until the certificate or the settings change. A change applies to new connections.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 import sys

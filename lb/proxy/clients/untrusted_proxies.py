@@ -6,8 +6,6 @@ applications and `redirect` then mistake HTTPS for HTTP, which causes redirect l
 Sampling one request per second is enough to detect this, and adds no cost to other requests.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable

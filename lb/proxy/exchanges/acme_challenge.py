@@ -5,8 +5,6 @@ A worker does not know the tokens of Accord's orders, which any member may have 
 treats a token as Accord's unless the backend has a response for it.
 """
 
-from __future__ import annotations
-
 from asyncio import TimerHandle
 from time import monotonic
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ Reports the attempts of an `Exchange` to the balancer and to outlier detection.
 A `status` is 0 if the attempt got no response.
 """
 
-from __future__ import annotations
-
 from lb.balance.attempts import Affinity
 from lb.balance.failure_attribution import LOWEST_STATUS
 from lb.balance.outlier import CONNECT_CAUSES

@@ -4,8 +4,6 @@ Decisions about one attempt of an `Exchange`: its connection, its retry, and the
 Nothing here changes the exchange. Times are monotonic, in seconds.
 """
 
-from __future__ import annotations
-
 from lb.balance.client_deadline_failures import failed_at_client_deadline, may_result_from_deadline
 from lb.balance.retry import (
     Failure,

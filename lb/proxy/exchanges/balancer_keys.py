@@ -1,7 +1,5 @@
 """Derives the keys of a request that a balancer, a deploy or a traffic split chooses by."""
 
-from __future__ import annotations
-
 from lb.balance.two_versions import NO_KEY, BalancerKey
 from lb.http.client_info import ClientInfo
 from lb.http.message import RequestFields, cookie_value, header_values

@@ -10,8 +10,6 @@ of the buffers could occupy them all by not reading. Its further responses are t
 If several clients have filled the buffers, a script's response evicts their slow bodies.
 """
 
-from __future__ import annotations
-
 from asyncio import TimerHandle
 from collections.abc import Callable
 from time import monotonic

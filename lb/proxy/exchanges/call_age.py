@@ -1,7 +1,5 @@
 """Applies `stream_age_max` to a gRPC call whose response has begun."""
 
-from __future__ import annotations
-
 from lb.http.reply import Reply
 from lb.proxy.interfaces.filters import FilterExchange, ResponseFilter
 from lb.proxy.sockets.age_limit import AgeLimit

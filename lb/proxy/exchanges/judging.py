@@ -5,8 +5,6 @@ Decides whether a backend is to blame for an error response, a failed attempt or
 A request that succeeds never gets here. Times are monotonic, in seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -7,8 +7,6 @@ close frame that the backend gets when the proxy ends the tunnel. The client get
 because many clients take one as a request not to reconnect.
 """
 
-from __future__ import annotations
-
 from time import monotonic
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Imports the rest of this package when a config first uses FastCGI."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 

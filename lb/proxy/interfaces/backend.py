@@ -5,8 +5,6 @@ The request calls a `BackendStream`, such as an HTTP/1.1 connection or an HTTP/2
 reports the response to a `BackendExchange`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import abstractmethod
 from collections.abc import Callable

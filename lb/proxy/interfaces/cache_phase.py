@@ -1,7 +1,5 @@
 """How far a request has come in the cache. The result for the access log is `Record.cache`."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 

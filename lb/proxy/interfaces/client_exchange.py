@@ -12,8 +12,6 @@ inheritance chain. Each further class that implemented them would slow down the 
 Every `now` argument is monotonic time in seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Container

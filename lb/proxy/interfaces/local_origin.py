@@ -6,8 +6,6 @@ responses therefore get the same plugins, backpressure and client protocols. It 
 outlier detection and retries do not apply.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 
 from lb.http.message import RequestHead

@@ -1,7 +1,5 @@
 """A request body on its way to a backend, retained while it is small so that it can be retried."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from time import monotonic

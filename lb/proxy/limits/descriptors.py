@@ -1,7 +1,5 @@
 """Keeps a worker from accepting more clients than it has file descriptors for."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

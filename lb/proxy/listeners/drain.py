@@ -6,8 +6,6 @@ Idle connections, tunnels, event streams and TCP connections are closed graduall
 of the drain period, because thousands of simultaneous reconnects could overload whatever serves them next.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from heapq import nsmallest
 from typing import Final

@@ -1,7 +1,5 @@
 """Opens and closes a worker's UDP sockets. The QUIC libraries are loaded only when the first one arrives."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Iterable

@@ -6,8 +6,6 @@ routes do. The declarations of all plugins therefore apply to all routes. So do 
 headers that listeners accept only from trusted proxies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The filter that stops a CDN from serving a protected response to visitors whom no plugin has checked."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from lb.http.caching.private_responses import mark_private

@@ -1,7 +1,5 @@
 """The filter that shows one request's response to the built-in plugins that have asked for it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

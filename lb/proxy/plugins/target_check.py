@@ -1,7 +1,5 @@
 """Acts on what the guards in `lb.http.access` decide about the target that a request finally reaches."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from time import monotonic

@@ -7,8 +7,6 @@ and counted, and requests are unaffected. See `line_writer` for the I/O and `acc
 the formats.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from typing import Final

@@ -6,8 +6,6 @@ request. If the log format is JSON, it retains the formatted lines, which the ga
 not scan.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence

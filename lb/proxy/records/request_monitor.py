@@ -6,8 +6,6 @@ The request path adds each duration to `unsampled_s`, and calls `add` only once 
 someone follows the requests, `due_s` is negative, so that every request is selected.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from heapq import nlargest

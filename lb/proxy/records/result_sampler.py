@@ -6,8 +6,6 @@ examined, and the others are merely counted. Failures have their own sample, so 
 cannot hide the other. URLs and client addresses leave the worker only as checksums.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 from zlib import crc32

@@ -1,7 +1,5 @@
 """The access log files of sites, of which a worker keeps only the most recently used ones open."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.model import SITE_PLACEHOLDER

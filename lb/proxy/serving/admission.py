@@ -1,7 +1,5 @@
 """The kinds of client connections, and the interface that admits one once its address is known."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 
 from lb.proxy.clients.http1 import ClientConnection

@@ -1,7 +1,5 @@
 """What a worker's draining endpoints still have to finish, for `lb backend drain --wait`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

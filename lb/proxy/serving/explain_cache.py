@@ -1,7 +1,5 @@
 """The cache part of `lb explain`: runs a worker's cache lookup for a request that is never sent."""
 
-from __future__ import annotations
-
 from time import monotonic
 
 from lb.errors import ClientError

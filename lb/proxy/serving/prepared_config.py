@@ -5,8 +5,6 @@ With thousands of routes and certificates, building them in one piece would dela
 Preparing has no effect on the active config, so the switch to the new one remains atomic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -7,8 +7,6 @@ bytes after the header, to the connection's real protocol (TLS, HTTP or TCP), wh
 of this stage.
 """
 
-from __future__ import annotations
-
 import asyncio
 from time import monotonic
 from typing import Final

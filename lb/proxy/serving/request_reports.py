@@ -1,7 +1,5 @@
 """Builds a worker's responses to the queries for finished requests, including their timing."""
 
-from __future__ import annotations
-
 from heapq import nlargest
 from itertools import chain
 from typing import Any, Final

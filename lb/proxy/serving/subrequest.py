@@ -1,7 +1,5 @@
 """Runs a plugin's request to an upstream as an exchange without a client. See `lb.plugin.subrequests`."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from time import monotonic
 from typing import Final

@@ -1,7 +1,5 @@
 """The maximum age of a long-lived connection, after which its client can move to another server."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from time import monotonic

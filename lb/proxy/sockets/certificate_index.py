@@ -1,7 +1,5 @@
 """Finds a listener's certificates for a server name."""
 
-from __future__ import annotations
-
 from lb.http.routes.host_patterns import wildcard_for
 from lb.model import CertificateRef
 

@@ -9,8 +9,6 @@ A worker without any connection has no deadlines. Its timer then sleeps, which m
 only every `SLEEP_TICKS` intervals, until something is watched or `wake` is called.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import inf

@@ -1,7 +1,5 @@
 """Socket I/O shared by client and backend HTTP/2 connections, with one write per loop iteration."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from time import monotonic

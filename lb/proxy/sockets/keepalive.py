@@ -1,7 +1,5 @@
 """The socket options that detect a TCP peer that disappears without closing."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Final

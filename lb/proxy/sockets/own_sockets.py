@@ -5,8 +5,6 @@ A request carries headers that reveal a loop, and that tell the admin API not to
 connection carries nothing of the kind, so the worker must check where it leads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A UDP socket that exchanges datagrams together with their paths, in the form that `lb.net.quic` uses."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

@@ -1,7 +1,5 @@
 """One QUIC connection's packets, timer and connection IDs, presented as an asyncio transport."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from abc import ABC, abstractmethod

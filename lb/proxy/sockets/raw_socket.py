@@ -1,7 +1,5 @@
 """Operations on a transport's socket that the transport lacks, such as reading after a reset."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

@@ -5,8 +5,6 @@ With uvloop, `add_reader` and `remove_reader` cost seven system calls together. 
 because the kernel forgets it when it is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import select
 from collections.abc import Callable

@@ -6,8 +6,6 @@ third of its send buffer is free, which can be over a megabyte, or a minute for 
 progress is measured in bytes that TCP has acknowledged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -9,8 +9,6 @@ resumed only on the worker that created it.
 The secrets must never reach a disk, so the members of a cluster do not share them through the log.
 """
 
-from __future__ import annotations
-
 import hmac
 import logging
 import ssl

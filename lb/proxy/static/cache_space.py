@@ -1,7 +1,5 @@
 """Divides a resource, such as memory, among the file caches of a worker."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final

@@ -5,8 +5,6 @@ Only lookups consult these rules, so a remembered file costs nothing. Instead, `
 the background, and a change makes all remembered files need a new lookup; see `check_context`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections import deque

@@ -5,8 +5,6 @@ Responses pass through the same filters as a backend's. If a file does not exist
 the route's upstream, or gets the fallback page, or gets a 404.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from time import monotonic
 from typing import Final

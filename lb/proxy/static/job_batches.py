@@ -5,8 +5,6 @@ The kernel answers most lookups from its caches. Waking a thread for each one, a
 interpreter lock around at every system call, then costs more than the lookups do.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

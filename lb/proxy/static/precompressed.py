@@ -5,8 +5,6 @@ Timestamps cannot decide this. Deployments copy files in any order, rollbacks re
 container images give all files the same date. All functions block, so they run in disk threads.
 """
 
-from __future__ import annotations
-
 import gzip
 import importlib
 import zlib

@@ -1,7 +1,5 @@
 """The responses for a file that has been looked up, whether a client or a backend named it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lb.http.conditional import NOT_MODIFIED, PARTIAL_CONTENT, StatusAndRange, partial_or_conditional_head

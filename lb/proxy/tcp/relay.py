@@ -10,8 +10,6 @@ reset, and a connection that Accord cuts is also reset, so that a truncated stre
 complete. Every `now` argument is monotonic time in seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from enum import Enum

@@ -1,7 +1,5 @@
 """One of the two sockets of a relayed connection. Both directions use the same class."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A worker's routing tables, address restrictions and metrics for TCP connections."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -6,8 +6,6 @@ A file has caught up when an edit lists the deployed backends, and no retired ad
 the retired addresses, so a revert applies. `docs/reference/changes.md` has the rules for operators.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 

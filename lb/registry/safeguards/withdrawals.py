@@ -4,8 +4,6 @@ Finds the addresses that commands have taken out of service in an upstream, and 
 A backend's own stamp cannot tell that: a later edit of its weight overwrites it, and a removal deletes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """The conversion of a data directory: its result, and its interruption at every step."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

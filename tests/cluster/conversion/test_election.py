@@ -1,7 +1,5 @@
 """Exactly one converted member forms the new cluster, and it has every committed entry."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

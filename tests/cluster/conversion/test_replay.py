@@ -1,7 +1,5 @@
 """Which entries of an old log are applied."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from typing import Any

@@ -1,7 +1,5 @@
 """The steps convert every field that a release can store."""
 
-from __future__ import annotations
-
 import copy
 import json
 from dataclasses import fields, replace

@@ -1,7 +1,5 @@
 """Generous store timeouts for slow machines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

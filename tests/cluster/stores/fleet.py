@@ -1,7 +1,5 @@
 """An in-process cluster with real admin APIs, with or without an external store."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import time

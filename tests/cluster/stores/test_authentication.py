@@ -1,7 +1,5 @@
 """Stores that require a client certificate, a user name and a password."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

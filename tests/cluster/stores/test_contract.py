@@ -1,7 +1,5 @@
 """Admin API guarantees that hold with every store, tested across two instances."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Behaviour specific to etcd: passwords, certificates, compaction and quotas."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import urllib.request

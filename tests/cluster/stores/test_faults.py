@@ -1,7 +1,5 @@
 """A store that is unreachable, restored from a backup or owned by another cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

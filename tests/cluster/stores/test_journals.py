@@ -1,7 +1,5 @@
 """The `journal.Journal` contract, tested against each real server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import aclosing, asynccontextmanager

@@ -1,7 +1,5 @@
 """Migration from the embedded log to a store and back loses no write or revision."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

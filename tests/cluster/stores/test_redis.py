@@ -1,7 +1,5 @@
 """The Redis settings that a cluster requires, and faults specific to Redis."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

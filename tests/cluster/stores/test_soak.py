@@ -4,8 +4,6 @@ Three instances lose no writes while their store is killed and compacted.
 `STORE_SECONDS` sets the duration for each kind of store.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import threading

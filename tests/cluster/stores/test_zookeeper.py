@@ -1,7 +1,5 @@
 """Behaviour specific to ZooKeeper: sequence number exhaustion and kazoo's threads."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -1,7 +1,5 @@
 """Peer transports on loopback, with hostile clients and proxies to test them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """A data_dir copied to another machine must not let two processes vote as one member."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

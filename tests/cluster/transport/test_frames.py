@@ -1,7 +1,5 @@
 """Peer frames arrive whole and in order however the stream is split, or are rejected."""
 
-from __future__ import annotations
-
 import struct
 from contextlib import suppress
 

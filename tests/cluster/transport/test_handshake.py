@@ -1,7 +1,5 @@
 """The peers' mutual authentication handshake, and the attacks that it must reject."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Handshakes are expensive, so the transport reuses them, finishes slow ones, and backs off."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """An unused connection to a quiet member costs no pings, but one that is in use is watched closely."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

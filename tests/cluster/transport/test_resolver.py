@@ -1,7 +1,5 @@
 """Members addressed by host name, with slow DNS or several addresses per name."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Sequence

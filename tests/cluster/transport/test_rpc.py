@@ -1,7 +1,5 @@
 """The declared peer calls: their encoding, their validation, and peers with an older protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import struct

@@ -1,7 +1,5 @@
 """TLS between members, and rotation of secrets and certificates while connected."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

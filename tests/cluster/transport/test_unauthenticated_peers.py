@@ -1,7 +1,5 @@
 """Unauthenticated clients on the peer port, and members that violate the protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

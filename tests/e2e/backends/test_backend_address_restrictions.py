@@ -1,7 +1,5 @@
 """Limits on backend addresses registered through the API, which the proxy will connect to."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """What clients see when backends hang, refuse connections, flap, vanish or are overloaded."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import os

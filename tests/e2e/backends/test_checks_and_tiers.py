@@ -1,7 +1,5 @@
 """Health checks and `failover` from the config to the wire, with TLS backends and with a frozen one."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import closing
 from pathlib import Path

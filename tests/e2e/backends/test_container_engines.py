@@ -1,7 +1,5 @@
 """`lb docker` with real Docker and Podman daemons, each on a test machine with systemd."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """Discovered backends in a real instance: TLS, Kubernetes ports, and the reasons in `lb status`."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import threading

@@ -1,7 +1,5 @@
 """Backends given by name follow DNS changes, and are retained if DNS fails (fault 12)."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """`lb docker` between a real instance and a server that replays what a real Docker daemon reported."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Backends that are named after the services of a Compose project, with a real Docker daemon."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

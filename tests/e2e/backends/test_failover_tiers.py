@@ -1,7 +1,5 @@
 """`failover` between the pools of running instances."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """What config files and backups do to a deploy, with real instances and traffic."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

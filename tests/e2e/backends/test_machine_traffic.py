@@ -1,7 +1,5 @@
 """The traffic of a machine that is out of service, together with the features that choose backends."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`lb backend drain` and `lb backend enable` with `--machine` and `--zone`, on running instances."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 

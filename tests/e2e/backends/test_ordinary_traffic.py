@@ -5,8 +5,6 @@ The servers end their connections in different ways. uWSGI closes each one witho
 default workers announce it, its threads and Node.js keep connections open, and PHP-FPM uses FastCGI.
 """
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import subprocess

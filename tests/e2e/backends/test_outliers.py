@@ -1,7 +1,5 @@
 """Outlier detection ejects failing backends and restores them based on real traffic."""
 
-from __future__ import annotations
-
 import os
 import signal
 from typing import Any

@@ -1,7 +1,5 @@
 """A real instance ends the collapse of an overloaded backend, says so, and survives the death of a worker."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Follows `docs/guides/containers.md` with real Docker and Compose, on a test machine."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

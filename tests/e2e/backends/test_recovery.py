@@ -1,7 +1,5 @@
 """A recovered backend returns while its connections from before the fault are still open."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Edits that would undo a command, with real instances and traffic."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

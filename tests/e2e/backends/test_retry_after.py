@@ -1,7 +1,5 @@
 """The Retry-After of a running instance's errors."""
 
-from __future__ import annotations
-
 import socket
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """`lb upstream reset` on running instances."""
 
-from __future__ import annotations
-
 import socket
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Real instances keep requests in their zones, and show that. Each backend is named after its zone."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Cluster-wide admin API views report unreachable members instead of waiting for them."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

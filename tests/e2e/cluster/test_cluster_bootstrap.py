@@ -1,7 +1,5 @@
 """Bootstrapping and joining a cluster with one kind of config file, and rejecting outsiders."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What commands report while a member is stopped, dead or renamed."""
 
-from __future__ import annotations
-
 import pytest
 
 from e2e.conftest import Make, MakeGroup, config_of

@@ -1,7 +1,5 @@
 """Instances and clusters of a release with an earlier data format are restarted with this version."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The generated cookie secret: one session on all instances, over restarts, until it is replaced."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path

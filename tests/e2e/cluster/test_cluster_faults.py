@@ -1,7 +1,5 @@
 """Single faults in a cluster, during which traffic continues."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

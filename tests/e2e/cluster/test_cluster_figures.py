@@ -1,7 +1,5 @@
 """The CLI and the API sum the traffic of a real cluster, and name a member that does not respond."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

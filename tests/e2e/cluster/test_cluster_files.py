@@ -1,7 +1,5 @@
 """A member with an outdated config file changes no backends, and every command says so."""
 
-from __future__ import annotations
-
 from e2e.conftest import MakeGroup
 from harness.daemons.cluster import Instance
 from harness.daemons.daemon import until

@@ -1,7 +1,5 @@
 """Runtime host names on three members: a restore of the maximum number, and a wiped member."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from hashlib import sha256

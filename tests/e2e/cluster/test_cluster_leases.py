@@ -1,7 +1,5 @@
 """Self-registered backends renew their leases through any instance, and expire otherwise."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import threading

@@ -1,7 +1,5 @@
 """Real instances share their load. Only two of four members run, so there is no quorum."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

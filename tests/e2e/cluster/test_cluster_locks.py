@@ -1,7 +1,5 @@
 """Locks in a real cluster: a run-once cron job, waiters across leader loss, and fencing."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

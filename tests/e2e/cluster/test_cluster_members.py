@@ -1,7 +1,5 @@
 """Adding, removing and replacing members, and tokens and certificates across a cluster."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from functools import partial

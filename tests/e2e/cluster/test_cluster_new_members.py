@@ -1,7 +1,5 @@
 """A member with an empty data directory knows only its config file, which may be outdated."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from e2e.conftest import config_of

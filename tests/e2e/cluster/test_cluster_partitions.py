@@ -6,8 +6,6 @@ both directions, so one-way loss breaks both connections of a pair. The other me
 reach both.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 from collections.abc import Callable, Iterator

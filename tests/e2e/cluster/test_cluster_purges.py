@@ -1,7 +1,5 @@
 """A purge is a single write that applies to all workers of all instances."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterable

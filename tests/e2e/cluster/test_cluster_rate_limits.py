@@ -1,7 +1,5 @@
 """Real instances share rate limits and invalidations. Only two of four members run, so there is no quorum."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable, Iterator

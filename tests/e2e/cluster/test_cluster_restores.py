@@ -1,7 +1,5 @@
 """Restores on a real instance: a malformed backup, and one that a crash interrupts."""
 
-from __future__ import annotations
-
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor

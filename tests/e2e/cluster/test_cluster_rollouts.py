@@ -1,7 +1,5 @@
 """A config rollout applies to all three instances or none, even if members crash during it."""
 
-from __future__ import annotations
-
 import os
 import stat
 import threading

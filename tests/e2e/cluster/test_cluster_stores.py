@@ -1,7 +1,5 @@
 """Clusters stored in etcd: bootstrap, loss of etcd, and a restart of both."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from click.testing import CliRunner

@@ -1,7 +1,5 @@
 """The largest supported cluster, on one machine and under traffic."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from collections.abc import Iterator

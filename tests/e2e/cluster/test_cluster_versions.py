@@ -1,7 +1,5 @@
 """Mixed clusters of this version and a simulated next one that adds locks; see `next_version`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A learner replaces a voter that is gone. The daemons run a copy of the package that waits less long."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

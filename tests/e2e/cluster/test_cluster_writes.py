@@ -1,7 +1,5 @@
 """In a healthy cluster, a write through any member affects routing on all members."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Iterator

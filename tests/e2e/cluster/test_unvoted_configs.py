@@ -1,7 +1,5 @@
 """A rollback or a restore activates a config only if every member can load it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A new member serves nothing until it has applied the active rollout, whose login its file lacks."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

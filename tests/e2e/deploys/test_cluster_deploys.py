@@ -1,7 +1,5 @@
 """Deploys in a cluster under load, while the command, the leader or the quorum is lost."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`lb deploy` in a running instance."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """What happens when a running deploy meets other features and events."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

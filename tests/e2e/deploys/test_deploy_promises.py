@@ -1,7 +1,5 @@
 """The promises of `lb deploy`, in seeded scenarios with real daemons. See `harness.deploy_scenarios`."""
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Removing a backend manually: draining, aborting requests, and forcing it on one instance."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest

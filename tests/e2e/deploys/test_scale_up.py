@@ -1,7 +1,5 @@
 """Backends that are still starting take no traffic from a healthy one."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """A test fails if a process of its daemon crashes, although its own assertions pass. See `crashes`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

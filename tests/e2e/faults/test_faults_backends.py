@@ -1,7 +1,5 @@
 """Backends that are late, slow or fail TLS verification, and health checks that misbehave."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import http.client

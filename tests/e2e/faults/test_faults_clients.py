@@ -5,8 +5,6 @@ The tests share one instance. Each ends by checking that other clients are serve
 has leaked.
 """
 
-from __future__ import annotations
-
 import http.client
 import os
 import socket

@@ -4,8 +4,6 @@ Faults in a three-member cluster: slow or full disks, clock jumps, a removed `[c
 Traffic continues throughout, and no acknowledged write is lost.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Exhausted ports, memory and CPU, lost interfaces, and large numbers of connections."""
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

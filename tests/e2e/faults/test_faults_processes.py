@@ -4,8 +4,6 @@ Process and machine faults: crashes, stops, bad files, full disks and stalled lo
 Operator actions on processes are covered by test_processes, test_reload and test_upgrade.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import itertools

@@ -4,8 +4,6 @@ Features keep their state and their guarantees when they meet each other, or a c
 One config has a site for each feature. `tests/feature_matrix.toml` cites these tests.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -10,8 +10,6 @@ Clients use all members throughout, and these statements must hold:
 - A learner replaces a dead voter, and no acknowledged change is lost.
 """
 
-from __future__ import annotations
-
 import http.client
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Run the playbook in examples/ansible with ansible-core against three members."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The balancing benchmark runs with the real proxies, and judges its results."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

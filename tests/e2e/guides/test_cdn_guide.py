@@ -1,7 +1,5 @@
 """The recipes in the CDN guide, with each vendor's documented headers and a visitor's forged ones."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

@@ -1,7 +1,5 @@
 """`lb compare` between a real nginx and Accord."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

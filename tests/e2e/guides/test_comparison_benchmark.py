@@ -1,7 +1,5 @@
 """The comparison benchmarks run with real nginx, HAProxy, wrk and Accord."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """`lb demo` and `lb run` without a config file serve, suggest commands, and clean up."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import os

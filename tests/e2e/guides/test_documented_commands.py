@@ -1,7 +1,5 @@
 """Run the commands in the documentation verbatim and in page order."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

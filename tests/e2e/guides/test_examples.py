@@ -5,8 +5,6 @@ A command must succeed, unless it ends with "# prints: TEXT" or "# repeat until 
 Its output must then contain TEXT, at once or eventually.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -4,8 +4,6 @@ Follow the guides to blocklists and to the DNS hook with the real tools, under t
 Each machine has its own network, so nothing reaches the internet or the host's firewall.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

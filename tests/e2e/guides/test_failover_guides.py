@@ -1,7 +1,5 @@
 """The database guide's setups for Patroni, Galera, Redis Sentinel and RabbitMQ, with the real servers."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

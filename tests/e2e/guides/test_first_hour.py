@@ -4,8 +4,6 @@ Follow the tutorials in docs/start in order, and the production guide, as a read
 Each of the three machines is a directory with its own host name and network namespace.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

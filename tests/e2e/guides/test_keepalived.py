@@ -1,7 +1,5 @@
 """Failover of virtual addresses, with real keepalived and the config that Accord generates."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Basic load balancing to two nginx servers and Python's file server, with curl and wrk."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """The equivalent configs on the reference page about other proxies behave the same."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The overload benchmark runs with the real proxies, and judges its results."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The guide's recipes for failed logins and delays, with real clients."""
 
-from __future__ import annotations
-
 import base64
 import re
 import socket

@@ -1,7 +1,5 @@
 """The recipes in the single sign-on guide, with stand-ins for the provider and for oauth2-proxy."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The guide to a web application firewall, with Debian's nginx and ModSecurity, and harmless requests."""
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Iterator

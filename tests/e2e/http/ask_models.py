@@ -5,8 +5,6 @@ Run it with the base URL as its argument, in an environment that has these packa
 (`packaging/install_packages.sh integration`). It prints each client's result in one line of JSON.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

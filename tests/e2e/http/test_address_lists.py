@@ -1,7 +1,5 @@
 """The files of `ip_filter` in a running instance."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One login for a site and a rule for a route, with each authentication plugin, in a running daemon."""
 
-from __future__ import annotations
-
 import base64
 import uuid
 from collections.abc import Iterator

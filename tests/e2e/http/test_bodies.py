@@ -1,7 +1,5 @@
 """Bodies of any size are streamed in bounded memory, however slow either side is."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Built-in plugins in a running daemon: in combination, across workers and across reloads."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import gzip

@@ -1,7 +1,5 @@
 """No outdated response returns after a change of the routes, of the host names, or of the whole registry."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

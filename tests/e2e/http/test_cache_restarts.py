@@ -1,7 +1,5 @@
 """A disk cache survives a graceful stop, and starts empty if there is any doubt."""
 
-from __future__ import annotations
-
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor

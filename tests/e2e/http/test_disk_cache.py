@@ -1,7 +1,5 @@
 """The disk cache of a real instance, with killed processes, real file systems and real clients."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import os

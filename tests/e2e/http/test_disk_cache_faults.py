@@ -7,8 +7,6 @@ worker was killed, if the origin cut its own request, or if the origin no longer
 No download may get a version that had been purged before it began.
 """
 
-from __future__ import annotations
-
 import http.client
 import os
 import re

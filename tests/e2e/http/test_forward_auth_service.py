@@ -1,7 +1,5 @@
 """forward_auth in a running daemon: its service by URL or as an upstream, cookies, redirects and loops."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import struct

@@ -5,8 +5,6 @@ Each program has an outer listener for visitors, whose path selects the next hop
 for another proxy. The proxies connect from 127.0.0.1, and the visitor from another loopback address.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Header plugins in a running daemon, as seen by clients and backends."""
 
-from __future__ import annotations
-
 import time
 from base64 import b64encode
 from pathlib import Path

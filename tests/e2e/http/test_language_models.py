@@ -1,7 +1,5 @@
 """Language model APIs that take two minutes to respond, called through their official SDKs."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

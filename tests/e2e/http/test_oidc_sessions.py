@@ -1,7 +1,5 @@
 """oidc: where a session is valid, where a login returns to, and what a logout ends."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from urllib.parse import parse_qs, urlsplit
 

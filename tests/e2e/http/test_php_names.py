@@ -1,7 +1,5 @@
 """Whatever name PHP reads as that of a protecting route, Accord does not forward."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import product
 from pathlib import Path

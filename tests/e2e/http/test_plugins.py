@@ -1,7 +1,5 @@
 """Plugins in a running daemon: the tutorial, reloads under load, and failures."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import re

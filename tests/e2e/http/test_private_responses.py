@@ -1,7 +1,5 @@
 """A CDN must not store a response that only some visitors may see."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """`trusted_proxies_file` in a running instance."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import signal

@@ -1,7 +1,5 @@
 """Route settings in a running instance: value patterns, per-request splits and `access_log`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import httpx

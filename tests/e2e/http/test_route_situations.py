@@ -1,7 +1,5 @@
 """Routing and release setups that have caused trouble with other proxies, in a running instance."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Routing, balancing policies, logs, counters and the CLI of a running daemon."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

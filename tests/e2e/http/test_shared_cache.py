@@ -1,7 +1,5 @@
 """The workers of a real instance share one cache, which survives their deaths and stays correct."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import signal

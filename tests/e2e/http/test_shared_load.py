@@ -1,7 +1,5 @@
 """The workers of a real instance balance as one."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """What a trusted proxy's request or PROXY header without a client's address can reach."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from pathlib import Path

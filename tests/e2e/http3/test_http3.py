@@ -1,7 +1,5 @@
 """HTTP/3 with libcurl. These tests need `make http3`."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

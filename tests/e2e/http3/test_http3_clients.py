@@ -1,7 +1,5 @@
 """Chromium and libcurl load pages, upload and receive event streams over HTTP/3, also on a bad network."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os

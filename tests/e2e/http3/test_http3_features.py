@@ -1,7 +1,5 @@
 """Features behave the same over HTTP/3 as over HTTP/2. Most tests run with both, against one daemon."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import json

@@ -1,7 +1,5 @@
 """HTTP/3 clients lose no request while the daemon's processes and addresses change."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """HTTP/3 clients of a FastCGI site."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

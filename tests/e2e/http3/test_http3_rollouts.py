@@ -1,7 +1,5 @@
 """A rollout turns HTTP/3 on for all members or for none."""
 
-from __future__ import annotations
-
 import socket
 
 import trustme

@@ -1,7 +1,5 @@
 """HTTP/3 presents the same certificates as TCP, and is advertised correctly."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

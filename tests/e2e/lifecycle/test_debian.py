@@ -1,7 +1,5 @@
 """Install the Debian package on a machine with a real systemd."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A new user's first day with the Debian package, on three machines with a real systemd."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The local admin socket of real instances, and a backup that moves one to a new data directory."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

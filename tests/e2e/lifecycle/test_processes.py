@@ -1,7 +1,5 @@
 """Process restarts are invisible to clients, and startup failures are explained."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """Upgrades from, and mixed clusters with, each release that has the current data format."""
 
-from __future__ import annotations
-
 import compileall
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The smoke tests for the files of a release also pass on the build that is being tested."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reloads under traffic are active when acknowledged, and do not disturb in-flight requests."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import signal

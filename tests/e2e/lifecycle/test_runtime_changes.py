@@ -1,7 +1,5 @@
 """Changes that are made with commands outlive reloads and restarts."""
 
-from __future__ import annotations
-
 from e2e.conftest import Make, config_of
 from harness.daemons.daemon import Backend, until
 from harness.daemons.programs import lb

@@ -1,7 +1,5 @@
 """With a marker in every secret, no command, response or log may show it, even on errors."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable, Iterator
 

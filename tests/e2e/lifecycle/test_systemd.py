@@ -1,7 +1,5 @@
 """The systemd notification protocol, tested with a real datagram socket in place of systemd."""
 
-from __future__ import annotations
-
 import configparser
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Under the real systemd unit, a new member that waits for the rollout stays up, and can be reloaded."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

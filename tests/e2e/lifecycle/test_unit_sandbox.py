@@ -1,7 +1,5 @@
 """The sandbox of the real systemd unit allows what a worker needs to serve remembered files."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

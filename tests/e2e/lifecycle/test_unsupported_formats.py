@@ -1,7 +1,5 @@
 """Data of a later format, which this version cannot read, causes a clear error and is left untouched."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

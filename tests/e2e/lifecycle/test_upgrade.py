@@ -1,7 +1,5 @@
 """An upgrade is either invisible to clients or fails without changing anything."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The new version of an upgrade loads the running config with its own code, or is rolled back."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

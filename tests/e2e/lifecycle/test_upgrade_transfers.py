@@ -1,7 +1,5 @@
 """Uploads and downloads continue on the old workers of an upgrade, but never keep them running for ever."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """This version opens the data and the backup of every release."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

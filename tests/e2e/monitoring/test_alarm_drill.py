@@ -1,7 +1,5 @@
 """A drill on three instances: each fault sends one message, its repair another, and routine work none."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """`lb explain ID` reports the outcome of a request from the instance that handled it."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -6,8 +6,6 @@ also validated against a copy of its schema that allows no undeclared fields, so
 handler returns a field that is missing from `lb/admin/api_types`.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import re

@@ -1,7 +1,5 @@
 """What metrics, the log and the CLI report to an operator."""
 
-from __future__ import annotations
-
 import os
 import signal
 

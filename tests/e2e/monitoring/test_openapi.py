@@ -5,8 +5,6 @@ Every response must be documented, and none may be an internal error. Set `API_E
 more requests.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

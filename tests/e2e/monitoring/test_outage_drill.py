@@ -1,7 +1,5 @@
 """A drill on three instances: each kind of outage sends one critical message, and its repair another."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

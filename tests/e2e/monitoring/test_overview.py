@@ -1,7 +1,5 @@
 """A real instance reports its routes, cache and failed requests to the dashboard and the CLI."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from click.testing import CliRunner

@@ -1,7 +1,5 @@
 """Debian's Prometheus scrapes a real instance, and an alert fires when its backends are down."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import urllib.error

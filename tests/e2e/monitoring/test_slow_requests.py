@@ -1,7 +1,5 @@
 """`lb slow`, `lb tail` and the phases in `lb explain`, with real instances."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

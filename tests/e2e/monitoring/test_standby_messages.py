@@ -1,7 +1,5 @@
 """With real keepalived, an outage on one member is critical only if that member has clients."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The pages that each server has, and each way in which a config can protect them by their paths."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ with a route for each entry of `pages.json`. To add a server, add an entry to `S
 packages to the `frameworks` and `integration` groups in packaging/install_packages.sh.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

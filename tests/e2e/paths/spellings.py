@@ -6,8 +6,6 @@ so finds the combinations that are particular to that server.
 A spelling is a request target, in which each character stands for one byte.
 """
 
-from __future__ import annotations
-
 import re
 import string
 import unicodedata

@@ -5,8 +5,6 @@ Accord's readings of a path are a model of what servers do, and these tests let 
 `PATH_SPELLINGS` sets the number of spellings of each page in the long test, and `PATH_SEED` selects others.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -1,7 +1,5 @@
 """A client that keeps cookies and follows redirects, as a browser does."""
 
-from __future__ import annotations
-
 import html
 import io
 import json

@@ -1,7 +1,5 @@
 """The bodies of requests that end before a FastCGI backend has read them."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

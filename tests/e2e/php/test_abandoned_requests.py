@@ -1,7 +1,5 @@
 """A request whose client has left still counts towards `limits.requests_per_backend`."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Iterator

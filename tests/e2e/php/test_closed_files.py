@@ -1,7 +1,5 @@
 """A site does not serve what its `.htaccess` files or its layout keep private."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from e2e.conftest import Shared

@@ -1,7 +1,5 @@
 """What a FastCGI backend receives, and what clients get if its response is malformed or cut short."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The path rules of a `forward_auth` service also cover a page's URLs below PHP's front controller."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from urllib.parse import urlsplit
 

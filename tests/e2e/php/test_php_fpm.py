@@ -1,7 +1,5 @@
 """Sites in front of a real PHP-FPM."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The documented configs for PHP, with Debian's packages of the applications."""
 
-from __future__ import annotations
-
 import base64
 import random
 import re

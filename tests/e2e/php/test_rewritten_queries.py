@@ -1,7 +1,5 @@
 """A rule for a query parameter also covers the query that a rewrite gives to a script."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

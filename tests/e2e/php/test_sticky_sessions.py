@@ -1,7 +1,5 @@
 """PHP keeps its sessions on one server, and eight workers must never send a client to another."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ A rule for a page holds under every URL for which Symfony, in a real PHP-FPM, se
 `config/test_mount_layouts.py` tries more layouts, but only with a model of how a framework selects a page.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import product

@@ -1,7 +1,5 @@
 """A rewrite that discards the path of a public route does not lead to a protected script or file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

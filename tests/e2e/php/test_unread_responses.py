@@ -1,7 +1,5 @@
 """A client that does not read its responses must not keep PHP's workers from other clients."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from contextlib import ExitStack

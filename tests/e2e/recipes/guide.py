@@ -1,7 +1,5 @@
 """Reads the recipes from the documentation, and adapts them to a test's addresses and directories."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -4,8 +4,6 @@ Runs the recipes in front of the applications that have a package.
 Each test has its own network namespace, so the recipes keep their ports, and nothing reaches the internet.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

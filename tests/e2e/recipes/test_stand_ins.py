@@ -1,7 +1,5 @@
 """Sends each recipe the requests in `requests.toml`, with backends that report what they receive."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """X-Accel-Redirect together with the config file, plugins, the cache, buffering and other routes."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """No URL yields a guarded file, or one of the daemon's own files."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import tempfile

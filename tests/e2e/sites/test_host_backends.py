@@ -1,7 +1,5 @@
 """A running instance keeps apart the host names that have their own backends."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Access rules hold behind an undeclared proxy, and for a page with a format suffix."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`lb maintenance` in running instances."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

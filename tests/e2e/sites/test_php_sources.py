@@ -1,7 +1,5 @@
 """A site does not serve PHP scripts, by any URL."""
 
-from __future__ import annotations
-
 import gzip
 from collections.abc import Iterator
 

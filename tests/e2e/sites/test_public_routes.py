@@ -1,7 +1,5 @@
 """A public route in a protected site gives access to its own path only."""
 
-from __future__ import annotations
-
 import gzip
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A running instance refuses the requests that a `rewrite` has turned into ones for a protected page."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Runtime host names together with plugins, the cache, X-Accel-Redirect, passthrough and upgrades."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import re

@@ -1,7 +1,5 @@
 """A running instance routes the host names that are added at runtime."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

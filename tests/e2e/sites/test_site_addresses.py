@@ -1,7 +1,5 @@
 """Sites behind proxies and forwarded ports, and sites whose certificates overlap."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Iterator

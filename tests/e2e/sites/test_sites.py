@@ -1,7 +1,5 @@
 """Sites in a running instance: inheritance, `deny`, certificates and redirects."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

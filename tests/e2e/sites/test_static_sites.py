@@ -1,7 +1,5 @@
 """Sites with the layouts of Vite, Next.js, Hugo and Sphinx builds, under each kind of URL mapping."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Every guard of a running instance stops at the request's work budget, and ordinary URLs stay within it."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from urllib.parse import quote

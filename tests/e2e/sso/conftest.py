@@ -1,7 +1,5 @@
 """Fixtures that run a recipe of the single sign-on guide on a cluster, with real programs around it."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

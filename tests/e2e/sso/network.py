@@ -1,7 +1,5 @@
 """An HTTP proxy that gives local servers their public names, so that the recipes need no changes."""
 
-from __future__ import annotations
-
 import itertools
 import select
 import socket

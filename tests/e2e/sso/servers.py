@@ -1,7 +1,5 @@
 """Two real OpenID providers and oauth2-proxy. `make test-integration` installs them."""
 
-from __future__ import annotations
-
 import base64
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Chromium follows the recipes of the single sign-on guide, on three instances with two workers each."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

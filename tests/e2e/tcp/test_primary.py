@@ -1,7 +1,5 @@
 """Real instances send all connections to one primary, and `health.close` reaches every connection."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """A running instance tells its workers which addresses a TCP listener must not reach."""
 
-from __future__ import annotations
-
 import socket
 
 from e2e.conftest import Make

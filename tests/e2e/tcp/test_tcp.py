@@ -1,7 +1,5 @@
 """A real daemon relays TCP: Redis, the command line, registered backends, upgrades and rollouts."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """PostgreSQL, MariaDB and OpenSSH, with their own clients, behind TCP listeners."""
 
-from __future__ import annotations
-
 import contextlib
 import getpass
 import hashlib

@@ -1,7 +1,5 @@
 """Obtaining certificates from a real ACME CA, on one instance and in a cluster."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

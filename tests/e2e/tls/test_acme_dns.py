@@ -1,7 +1,5 @@
 """Wildcard certificates from Pebble, validated through a BIND primary and its secondary."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

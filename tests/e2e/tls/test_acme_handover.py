@@ -1,7 +1,5 @@
 """Edits that hand a name or an account over, with a real ACME CA."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A backend's own ACME challenges for names that Accord manages, and Accord's response to all others."""
 
-from __future__ import annotations
-
 import gzip
 import socket
 from collections.abc import Iterator

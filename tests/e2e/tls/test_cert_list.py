@@ -1,7 +1,5 @@
 """`lb cert list` shows every kind of certificate of a running instance."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

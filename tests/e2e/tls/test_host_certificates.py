@@ -1,7 +1,5 @@
 """Running instances obtain the certificates of runtime host names from a real ACME CA."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

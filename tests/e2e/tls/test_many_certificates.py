@@ -1,7 +1,5 @@
 """A real instance with many certificates and several workers."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

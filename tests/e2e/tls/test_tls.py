@@ -1,7 +1,5 @@
 """End-to-end TLS: certificates can be replaced, and bad ones change nothing."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import re

@@ -5,8 +5,6 @@ Run as a script: `body_streams.py ROLE PROGRESS HOW [PORT]`. The receiver starts
 arrives on its stdin. Each process records the bytes transferred so far in the file PROGRESS.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Helpers that run a cluster of real daemons on loopback."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import os

@@ -1,7 +1,5 @@
 """Docker and Podman on a test machine, with an image that is built without a registry."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

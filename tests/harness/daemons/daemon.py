@@ -1,7 +1,5 @@
 """Helpers for end-to-end tests: a daemon, toy backends, load clients and polling."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

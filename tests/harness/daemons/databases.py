@@ -1,7 +1,5 @@
 """Imitations of database servers, for tests of `primary` and `health.close`."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import socketserver

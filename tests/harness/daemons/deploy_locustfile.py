@@ -4,8 +4,6 @@ Locust users for `test_cluster_deploys.py`. Each has an identity, and stays with
 `LOAD_HOSTS` lists the instances' URLs, separated by spaces. The statistics have one entry for each URL.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 

@@ -5,8 +5,6 @@ Each input and each output is a line with a byte count, followed by the bytes. T
 the harness, so that a fork has no module that a real start would lack.
 """
 
-from __future__ import annotations
-
 import gc
 import io
 import os

@@ -5,8 +5,6 @@ A controller's first dry run is a real start. For the later ones, it starts `dry
 so they have its build, environment and limits. That server has no threads, and never runs a plugin itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -5,8 +5,6 @@ Imports take more than a second of CPU, which would dominate many tests. Tests o
 that need a different environment, start a new interpreter instead.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import gc

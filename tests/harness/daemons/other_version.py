@@ -1,7 +1,5 @@
 """Turns a copy of the package into another version, which loads the same config differently."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 NEW_SETTING = "added_later"

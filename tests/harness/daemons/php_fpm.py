@@ -1,7 +1,5 @@
 """Runs Debian's PHP-FPM. A test that uses it needs `pytest.mark.needs("php-fpm")`."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from collections.abc import Iterator, Mapping

@@ -5,8 +5,6 @@ The servers run in a mount namespace, where everything has its usual path but th
 They also have a network namespace without any interface, so that no application can reach the internet.
 """
 
-from __future__ import annotations
-
 import shlex
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Wrappers for real programs: nginx, Python's file server, curl, wrk, locust and `lb` itself."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

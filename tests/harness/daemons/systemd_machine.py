@@ -1,7 +1,5 @@
 """Test machines: systemd as PID 1 in new namespaces, on a copy-on-write view of `/`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Real PostgreSQL, MariaDB, Redis and OpenSSH servers, and the config that puts Accord in front of them."""
 
-from __future__ import annotations
-
 import contextlib
 import getpass
 import os

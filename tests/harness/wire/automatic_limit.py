@@ -1,7 +1,5 @@
 """Imposes the automatic limit on a proxy, without the collapse that normally precedes it."""
 
-from __future__ import annotations
-
 from math import inf
 from time import monotonic
 

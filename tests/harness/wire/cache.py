@@ -1,7 +1,5 @@
 """Helpers for cache tests: a caching worker, and backends that count their requests."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

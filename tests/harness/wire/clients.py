@@ -1,7 +1,5 @@
 """A general-purpose backend for tests with real clients, and a proxy in front of it."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 import json

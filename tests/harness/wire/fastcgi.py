@@ -1,7 +1,5 @@
 """The application's side of FastCGI, written independently of `lb.fastcgi`."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A proxy with the `sticky` plugin, whose backends hold each request until the test decides its fate."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

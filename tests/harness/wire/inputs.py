@@ -1,7 +1,5 @@
 """HTTP/1.1 requests that parsers interpret differently, or that all of them should reject."""
 
-from __future__ import annotations
-
 from typing import Final
 
 LAST: Final = b"Connection: close\r\n\r\n"

@@ -5,8 +5,6 @@ They use `h11` and `h2`, and share no code with Accord. Clients have the interfa
 `http2.harness.Client`. A backend calls a handler with each request, as a `ReceivedRequest`.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Helpers that run a proxy with plugins defined inline by a test."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Helpers that send the same bytes through Accord, nginx and HAProxy to raw backends."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

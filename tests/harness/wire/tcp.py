@@ -1,7 +1,5 @@
 """Helpers for wire tests of TCP listeners and passthrough routes."""
 
-from __future__ import annotations
-
 import json
 import socket
 import struct

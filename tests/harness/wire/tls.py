@@ -1,7 +1,5 @@
 """Certificates, TLS clients and TLS backends for the wire tests."""
 
-from __future__ import annotations
-
 import ssl
 import subprocess
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Builds routes without the config loader, which would take ten times as long as a test of a guard."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Which route gets an HTTP-01 challenge, and which bodies count as its response."""
 
-from __future__ import annotations
-
 import gzip
 from dataclasses import replace
 

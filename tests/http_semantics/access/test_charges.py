@@ -1,7 +1,5 @@
 """The loops of routing and of the guards are charged to the work budget. Benchmarks decide the amounts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import ModuleType
 

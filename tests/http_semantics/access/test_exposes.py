@@ -1,7 +1,5 @@
 """Which rules an entry in `exposes` waives, and how a refusal is explained."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The parts of expressions and rewrites on which the guards rely."""
 
-from __future__ import annotations
-
 import pytest
 
 from http_semantics.access.routes import (

@@ -1,7 +1,5 @@
 """Which files and scripts a route must withhold. In each case, the first route serves the request."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """What Accord can prove about the paths that patterns match and rewrites produce. `*` is the wildcard."""
 
-from __future__ import annotations
-
 import pytest
 
 from http_semantics.access.routes import (

@@ -1,7 +1,5 @@
 """Which targets a route may reach if its site has rewrites. The first route serves each request."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

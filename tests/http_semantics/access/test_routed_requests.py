@@ -1,7 +1,5 @@
 """Routing checks all readings of a request, also if it is so plain that its work is not counted."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from urllib.parse import urlsplit
 

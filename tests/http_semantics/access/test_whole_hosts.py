@@ -1,7 +1,5 @@
 """One routing result may stand for all paths of a host only if routing each path gives that result."""
 
-from __future__ import annotations
-
 from itertools import combinations, product
 
 from lb.http.access.ambiguity import route_request

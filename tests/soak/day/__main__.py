@@ -7,8 +7,6 @@ Each run keeps its report, the logs, every request and the memory of every proce
 out/day/.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

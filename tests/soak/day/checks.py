@@ -1,7 +1,5 @@
 """Pure functions that evaluate a day from its records. Each `check_` function returns the problems."""
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence

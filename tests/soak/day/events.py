@@ -4,8 +4,6 @@ The events of the day. Each one asserts that it had its effect, and returns that
 They happen one at a time, so that a fault cannot explain the failures of another event.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 import time

@@ -1,7 +1,5 @@
 """The hosts of the day, each with its own installation of Accord, and the measurement of their processes."""
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import json

@@ -4,8 +4,6 @@ The record of every client request, which the clients append to and the test rea
 locust has its own environment, so this module imports only the standard library.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass
 from pathlib import Path

@@ -5,8 +5,6 @@ locust's own clients repeat a request if a reused connection fails, which would 
 users have a plain one. `DAY_OUTPUT` is the directory with the journal, the domains and the CA's root.
 """
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Builds the production system of the day, and holds what the events have done to it."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The services behind the hosts: the Patroni cluster, the releases of the site, and the changing backends."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -5,8 +5,6 @@ This process runs the backends, and from SIGUSR1 until SIGTERM also the clients.
 are those of the locustfile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

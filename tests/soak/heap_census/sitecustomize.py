@@ -5,8 +5,6 @@ On SIGRTMIN, the process writes JSON to the file named by its PID in the directo
 Counting collects garbage, so a census changes what a later one finds.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

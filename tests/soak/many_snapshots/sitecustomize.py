@@ -1,7 +1,5 @@
 """Make members take a snapshot every LB_SNAPSHOT_ENTRIES entries and retain few older entries."""
 
-from __future__ import annotations
-
 import os
 
 if ENTRIES := os.environ.get("LB_SNAPSHOT_ENTRIES"):

@@ -1,7 +1,5 @@
 """Slow down every sync while the file named by LB_SLOW_DISK exists."""
 
-from __future__ import annotations
-
 import os
 import threading
 from typing import Any

@@ -5,8 +5,6 @@ The monotonic clock is unchanged. With libfaketime instead, members on a busy ma
 seconds and lost their leadership.
 """
 
-from __future__ import annotations
-
 import os
 import time
 

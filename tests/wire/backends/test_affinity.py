@@ -1,7 +1,5 @@
 """The rules for affinity, backups and retries that `test_affinity_model.py` does not reach."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from dataclasses import replace

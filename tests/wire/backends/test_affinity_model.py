@@ -4,8 +4,6 @@ Compares a real proxy with a model of where each request may go, over random seq
 The events combine affinity, the limit, a backup, retries, health, ejection, draining and removal.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 from time import monotonic

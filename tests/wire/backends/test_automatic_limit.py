@@ -1,7 +1,5 @@
 """The automatic limit together with each protocol, and with the features that share its queue."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

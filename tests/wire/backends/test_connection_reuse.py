@@ -1,7 +1,5 @@
 """Backend connection reuse never gives a client another client's response or login."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

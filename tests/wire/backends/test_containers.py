@@ -1,7 +1,5 @@
 """A new connection to a container needs a fresh DNS answer, and open connections stay in use."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

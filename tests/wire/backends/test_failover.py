@@ -1,7 +1,5 @@
 """`failover`: requests and TCP connections move to a later tier while an upstream cannot serve them."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Iterator, Mapping, Sequence

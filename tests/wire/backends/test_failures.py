@@ -1,7 +1,5 @@
 """Clients and backends that disconnect, stall or send invalid HTTP, at any byte."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import time

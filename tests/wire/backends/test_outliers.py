@@ -1,7 +1,5 @@
 """Decisions local to a worker: outlier ejection, half-open trials, slow start and draining."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import time

@@ -1,7 +1,5 @@
 """Plugins prefer and forbid whole backends, or single endpoints of one."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.wire.plugin import proxy_with_hooks

@@ -1,7 +1,5 @@
 """Concurrent requests share one attempt to connect to a backend that has been refusing connections."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Iterator

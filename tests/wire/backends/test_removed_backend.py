@@ -1,7 +1,5 @@
 """A pending connection does not outlive its backend, whose address may pass to another service."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 

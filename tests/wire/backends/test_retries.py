@@ -1,7 +1,5 @@
 """Retries on other backends, and the queue of requests that wait for a backend."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

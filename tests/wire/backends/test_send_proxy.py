@@ -1,7 +1,5 @@
 """PROXY protocol headers sent to backends, and their effect on connection reuse."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

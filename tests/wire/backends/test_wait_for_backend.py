@@ -1,7 +1,5 @@
 """`limits.wait_for_backend`: requests and TCP connections wait while no backend is available."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager

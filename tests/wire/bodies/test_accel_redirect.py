@@ -1,7 +1,5 @@
 """Responses with X-Accel-Redirect: their headers, framing and connections."""
 
-from __future__ import annotations
-
 import gzip
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`upstream.buffer`: request and response buffering shields backends from slow clients."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """`replace_errors`: custom error pages replace error responses from backends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace

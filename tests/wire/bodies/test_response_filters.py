@@ -1,7 +1,5 @@
 """Response stages and retry buffers are released once they are no longer needed."""
 
-from __future__ import annotations
-
 import random
 import threading
 

@@ -1,7 +1,5 @@
 """Large response bodies forwarded with splice(), and the ways in which a splice ends."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Large uploads are forwarded with splice() on connections that carried one before."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

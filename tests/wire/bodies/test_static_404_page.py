@@ -1,7 +1,5 @@
 """The status of a fallback page named 404.html."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from wire.bodies.test_static_files import ask, serving

@@ -1,7 +1,5 @@
 """The response cache: storage, request coalescing, privacy and invalidation."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Background fetches: revalidation, cancelled requests, and range and conditional requests."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Requests that wait for a fetch share its response or go to the backend concurrently."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Cache stress test with concurrent, misbehaving clients and backends."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Large bodies are cached on disk, and no fault of the disk costs a response."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Clients read a body while it is written, and a failed fill costs them neither a byte nor their download."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import os

@@ -1,7 +1,5 @@
 """Ignored cookies and query parameters, the sticky cookie, and the cache part of `lb explain`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

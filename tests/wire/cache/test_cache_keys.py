@@ -1,7 +1,5 @@
 """The cache key and Vary follow the request as it is forwarded, after all header changes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import replace

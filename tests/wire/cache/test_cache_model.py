@@ -6,8 +6,6 @@ must be what a simple server would send for that very request. The same sequence
 disabled, and must give the same results.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack

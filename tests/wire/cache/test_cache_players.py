@@ -1,7 +1,5 @@
 """The requests of media players and S3 clients get hits, and cost the backend each body once."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Responses that the cache must not share between clients, and incomplete responses."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator
 from dataclasses import replace

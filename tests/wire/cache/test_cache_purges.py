@@ -1,7 +1,5 @@
 """Purged responses are never served again, even if they were still being fetched."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Slow readers can pin only a share of the cache, and always get their whole response."""
 
-from __future__ import annotations
-
 import gc
 import socket
 import sys

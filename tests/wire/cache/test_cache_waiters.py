@@ -1,7 +1,5 @@
 """Coalesced requests: waiters are released promptly and get their own timeouts."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import replace

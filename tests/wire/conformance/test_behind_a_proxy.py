@@ -1,7 +1,5 @@
 """What a visitor can and cannot decide about a request that comes through a trusted proxy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final

@@ -4,8 +4,6 @@ Behaviour that is the same for HTTP/1.1 and HTTP/2 clients and backends.
 Protocol-specific tests are in `test_forward` and `http2`.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Real clients: curl, requests, httpx, openssl s_client, websockets and a browser."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -4,8 +4,6 @@ Send the same bytes through Accord, nginx and HAProxy, and compare the results.
 These tests check that the tables in differential_results.md are correct and complete.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

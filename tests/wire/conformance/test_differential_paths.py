@@ -5,8 +5,6 @@ Accord applies the rule in front of aiohttp, Python's file server and Flask.
 Each backend reports whether it treated the path as being under /admin.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import tempfile

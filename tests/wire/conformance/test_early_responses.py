@@ -1,7 +1,5 @@
 """Responses sent before the request is complete, and clients that disconnect mid-request."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 import struct

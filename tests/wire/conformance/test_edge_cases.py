@@ -1,7 +1,5 @@
 """Regression tests for races and edge cases. Each docstring describes the original symptom."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Request bodies that arrive late: `100 Continue`, dechunking and trailers."""
 
-from __future__ import annotations
-
 import socket
 import sys
 

@@ -1,7 +1,5 @@
 """How HTTP/1.1 messages are forwarded and rewritten, checked on raw bytes."""
 
-from __future__ import annotations
-
 import re
 import socket
 import threading

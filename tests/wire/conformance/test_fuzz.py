@@ -6,8 +6,6 @@ open, and h11, an independent parser, must have read exactly the requests that t
 were forwarded.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -5,8 +5,6 @@ nginx proxies each request to itself, so that it has read the body when it logs.
 forwarded request other than by policy, the two parsers disagree and the test fails.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

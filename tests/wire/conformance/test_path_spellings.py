@@ -5,8 +5,6 @@ Some server reads each spelling as /admin/x. None may bypass a route, a plugin o
 service, over HTTP/1.1 or HTTP/2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The access log names the visitor of a rejected request, because tools ban the address that it names."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Responses that clients receive from backends, plugins and traffic splits."""
 
-from __future__ import annotations
-
 import socket
 from dataclasses import replace
 from pathlib import Path

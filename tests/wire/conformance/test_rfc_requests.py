@@ -5,8 +5,6 @@ Each test name has the number of its requirement ("duty"). `ELSEWHERE` lists tes
 and one test checks that all 37 requirements are covered.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import re

@@ -5,8 +5,6 @@ Responses are validated as strictly as requests, and a connection in an uncertai
 reused. Test names are numbered as in `test_rfc_requests`.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 

@@ -4,8 +4,6 @@ Identity headers from untrusted clients never reach a backend.
 This covers HTTP/1.1 and HTTP/2 on both sides, headers and trailers, and look-alike spellings.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import socket

@@ -1,7 +1,5 @@
 """Clients with one interface for HTTP/1.1, HTTP/2 and HTTP/3, which can break the rules."""
 
-from __future__ import annotations
-
 import select
 import socket
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Client blocks: which address they match, and when they expire."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from dataclasses import replace

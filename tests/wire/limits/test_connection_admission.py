@@ -1,7 +1,5 @@
 """Accepting connections: the PROXY protocol and per-client connection limits."""
 
-from __future__ import annotations
-
 import json
 import logging
 import socket

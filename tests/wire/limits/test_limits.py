@@ -1,7 +1,5 @@
 """The status, metric and access log outcome of each listener and route limit."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Input that makes no progress counts towards a limit, and renews no timeout."""
 
-from __future__ import annotations
-
 import os
 import select
 import socket

@@ -1,7 +1,5 @@
 """Overload: connection limits and file descriptor exhaustion."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Every safeguard against clients holds over each HTTP version, also on a busy connection."""
 
-from __future__ import annotations
-
 import re
 import socket
 import threading

@@ -1,7 +1,5 @@
 """A running daemon keeps serving other clients during all four modes of slowhttptest."""
 
-from __future__ import annotations
-
 import http.client
 from collections.abc import Iterator
 from contextlib import closing

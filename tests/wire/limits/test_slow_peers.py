@@ -1,7 +1,5 @@
 """Slow clients and backends delay only themselves."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import select

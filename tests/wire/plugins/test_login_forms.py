@@ -1,7 +1,5 @@
 """Which requests `login_limit` charges on a form's route, if their headers leave room for a body."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.wire.cache import caching, install_builtin

@@ -1,7 +1,5 @@
 """Ordinary Python in a plugin works in the compiled build, although mypyc enforces annotations."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import pickle

@@ -1,7 +1,5 @@
 """What happens to a request when a plugin fails."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import replace
 from typing import Any

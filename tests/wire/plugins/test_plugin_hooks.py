@@ -1,7 +1,5 @@
 """How plugin hooks change requests and responses, checked on raw bytes."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from dataclasses import replace

@@ -4,8 +4,6 @@ Property test: every request gets one complete or aborted response, and leaks no
 Request headers control the behaviour of two plugins and the backend.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -1,7 +1,5 @@
 """A reload runs a full garbage collection, which pauses the worker, only if that may be urgent."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Plugins see the whole request body even if it arrives while an async hook is waiting."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from dataclasses import replace

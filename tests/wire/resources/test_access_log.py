@@ -1,7 +1,5 @@
 """Access log lines and the in-memory records of recent requests."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Latency histograms leave out the time that says nothing about the speed of a backend or a site."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.waiting import until

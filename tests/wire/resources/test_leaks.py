@@ -1,7 +1,5 @@
 """Sending the whole test corpus leaks no resources, and no data between clients."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

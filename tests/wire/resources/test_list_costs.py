@@ -5,8 +5,6 @@ A header or path made of thousands of tiny items costs about as much as an ordin
 happens at the limits that keep it small.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache

@@ -5,8 +5,6 @@ The tests measure this thread's CPU time, which other load can only increase. Th
 measurement until it looks linear once, which quadratic code never does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

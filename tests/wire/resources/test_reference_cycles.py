@@ -5,8 +5,6 @@ Reference cycles last until a collection, which workers run rarely. These tests 
 collector, open and close each kind of connection, and count the objects that remain.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import socket

@@ -1,7 +1,5 @@
 """Clients that half-close: most have disconnected, but some still wait for a response."""
 
-from __future__ import annotations
-
 import socket
 import threading
 

@@ -1,7 +1,5 @@
 """WebSockets and TCP connections: gradual draining, and backends that close them at once."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

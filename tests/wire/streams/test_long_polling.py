@@ -1,7 +1,5 @@
 """Event streams and long polls get longer timeouts than other responses."""
 
-from __future__ import annotations
-
 import socket
 import threading
 

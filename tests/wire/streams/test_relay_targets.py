@@ -1,7 +1,5 @@
 """A relayed connection must not reach the admin API, loop, or carry plaintext through a TLS listener."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager

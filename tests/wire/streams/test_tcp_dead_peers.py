@@ -1,7 +1,5 @@
 """A relayed connection with pending data ends if its peer is unreachable, but not if that is only slow."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

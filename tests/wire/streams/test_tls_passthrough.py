@@ -1,7 +1,5 @@
 """Routing by SNI: passthrough on TCP and HTTPS listeners, bad ClientHellos, and PostgreSQL's preamble."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import socket

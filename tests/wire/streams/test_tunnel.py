@@ -1,7 +1,5 @@
 """Protocol upgrades: which requests become tunnels, and how tunnels carry data and close."""
 
-from __future__ import annotations
-
 import socket
 import threading
 

@@ -1,7 +1,5 @@
 """`health.close_streams` ends what the ordinary timeouts would leave on a frozen backend."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.wire.proxy import Connection, Origin, Proxy, until

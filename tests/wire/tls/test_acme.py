@@ -1,7 +1,5 @@
 """Which requests the proxy handles as ACME HTTP-01 challenges."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.wire.proxy import Origin, Proxy, response, response_script

@@ -1,7 +1,5 @@
 """A listener asks for a client certificate only for the names that need one, and those stay closed."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The identity in a verified client certificate reaches backends, and clients cannot forge it."""
 
-from __future__ import annotations
-
 import base64
 import math
 import ssl

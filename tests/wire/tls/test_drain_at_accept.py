@@ -1,7 +1,5 @@
 """A drain can meet a connection that the event loop has accepted, but whose socket it has yet to pass on."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

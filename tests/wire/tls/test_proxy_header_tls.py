@@ -1,7 +1,5 @@
 """The TLS details in a PROXY protocol version 2 header, as a raw backend and HAProxy read them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

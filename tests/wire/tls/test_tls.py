@@ -1,7 +1,5 @@
 """TLS listeners: certificate selection, client authentication and failed handshakes."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

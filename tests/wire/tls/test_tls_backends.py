@@ -1,7 +1,5 @@
 """TLS to backends: certificate verification, SNI, pooling and session resumption."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

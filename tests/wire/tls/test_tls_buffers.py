@@ -1,7 +1,5 @@
 """TLS connections share their ciphertext buffers, but never their data."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import sys

@@ -1,7 +1,5 @@
 """Session tickets across workers and key rotations, and contexts that are built on first use."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import math
