@@ -7,6 +7,8 @@ therefore has one vote, whatever its volume, so that one bad client cannot fail 
 If there are too few groups for statistics, each is compared with its own results on the old version.
 """
 
+# Not compiled: it runs once for each step of a deploy.
+
 from collections.abc import Sequence
 from dataclasses import field
 from enum import StrEnum

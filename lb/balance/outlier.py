@@ -10,6 +10,8 @@ Ejection by success rate or latency is not implemented. Both need many requests 
 and with that much traffic the latency-aware balancers achieve the same without a hard threshold.
 """
 
+# Not compiled: its data classes are sent to other processes as JSON.
+
 from collections.abc import Collection, Mapping
 from dataclasses import field
 from typing import TYPE_CHECKING, Final

@@ -6,6 +6,8 @@ what one instance does with the result. Endpoints are identified by their addres
 Times are monotonic seconds. See docs/guides/databases.md.
 """
 
+# Not compiled: only the controller runs it.
+
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import field

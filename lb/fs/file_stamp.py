@@ -1,5 +1,7 @@
 """Detection of changes to a file from its `stat` fields, without reading it."""
 
+# Compiled: it runs for requests for static files.
+
 import os
 from collections.abc import Iterable
 

@@ -4,6 +4,8 @@ The description of a response that Accord generates itself. `local_reply` serial
 This module is not compiled, so that plugins can copy, extend and encode a `Reply` in every build.
 """
 
+# Not compiled: plugins create, copy and encode its data class.
+
 from dataclasses import dataclass
 from typing import Any, Final
 

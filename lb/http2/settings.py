@@ -1,5 +1,7 @@
 """Initial SETTINGS and limits for HTTP/2 connections with clients and backends."""
 
+# Not compiled: it runs once for each connection.
+
 from functools import lru_cache
 from typing import Final
 

@@ -9,6 +9,8 @@ client: an IPv4 address or an IPv6 /64.
 This module does no I/O and reads no clock. Every operation takes constant time.
 """
 
+# Not compiled: it runs at most once for each connection.
+
 from collections.abc import Collection, Hashable
 from typing import Final
 

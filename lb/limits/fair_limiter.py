@@ -8,6 +8,8 @@ packet switches", 1998). One busy owner thus gets a half, two get a third each, 
 that needs little does not wait at all.
 """
 
+# Not compiled: it has coroutines.
+
 import asyncio
 import time
 from collections import OrderedDict

@@ -1,5 +1,7 @@
 """Sets of IP networks, used for trusted proxies, client blocks and plugin allow-lists."""
 
+# Compiled: it runs for requests with address rules.
+
 from collections.abc import Iterable
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network

@@ -7,6 +7,8 @@ server that completes the handshake validates the rest. With Encrypted Client He
 the public outer name.
 """
 
+# Compiled: it runs for new TLS connections.
+
 import re
 from typing import Final
 

@@ -5,6 +5,8 @@ Client addresses, forwarded addresses, trusted networks and backends all use thi
 can be compared and counted as strings.
 """
 
+# Compiled: it runs for new connections and forwarded addresses.
+
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from socket import AF_INET, AF_INET6, inet_ntop, inet_pton
 from typing import TYPE_CHECKING, Final

@@ -5,6 +5,8 @@ This runs for every request that has a rule, so it is compiled. Claims come from
 any type.
 """
 
+# Compiled: it runs for requests with a token.
+
 import json
 from collections.abc import Mapping
 from typing import Final

@@ -1,5 +1,7 @@
 """A cache for the results of verifying tokens and sessions. This module does no I/O."""
 
+# Compiled: it runs for requests with a login.
+
 from collections import OrderedDict
 from typing import Final
 

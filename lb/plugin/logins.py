@@ -1,5 +1,7 @@
 """Helpers for the plugins that authenticate clients."""
 
+# Compiled: it runs for requests with a login.
+
 import json
 from typing import TYPE_CHECKING, Final
 

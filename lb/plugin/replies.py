@@ -4,6 +4,8 @@ The compiled part of `lb.plugin.reply`.
 The parameters accept any type, so that a plugin's mistake raises the same error in every build.
 """
 
+# Compiled: it runs for plugins' responses.
+
 from collections.abc import Mapping
 from typing import Any, Final
 

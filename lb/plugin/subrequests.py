@@ -5,6 +5,8 @@ The worker treats them like any other request to that upstream, so load balancin
 retries, limits and TLS settings all apply. They have no body, and do not appear in the access log.
 """
 
+# Compiled: it runs for plugins' requests.
+
 from collections.abc import Callable
 from typing import Protocol
 

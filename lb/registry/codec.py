@@ -5,6 +5,8 @@ A member that cannot decode a command must stop applying entries. If it skipped 
 state would silently diverge from that of the other members.
 """
 
+# Compiled with Raft: every member runs it for each write.
+
 import json
 import zlib
 from typing import Final

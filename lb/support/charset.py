@@ -1,5 +1,7 @@
 """Checks that a byte string has only allowed bytes. This is faster than a regular expression."""
 
+# Compiled: it runs for most requests.
+
 from collections.abc import Iterable
 
 

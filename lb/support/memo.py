@@ -1,5 +1,7 @@
 """Bounds the dictionaries in which the request path remembers results."""
 
+# Compiled: it runs for most requests.
+
 
 def memoise[K, V](memo: dict[K, V], key: K, value: V, entries_max: int) -> V:
     """

@@ -6,6 +6,8 @@ delays a request. Per-request logging belongs in the access log. External input 
 line: control characters are escaped, and traceback lines are indented behind a `|`.
 """
 
+# Not compiled: it runs only for timer ticks and occasional events.
+
 import codecs
 import logging
 import os

@@ -7,6 +7,8 @@ line. That library still collects the process metrics, and the tests check the o
 parsers.
 """
 
+# Not compiled: only the controller runs it.
+
 import platform
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate

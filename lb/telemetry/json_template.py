@@ -6,6 +6,8 @@ quotes becomes part of that string. A field outside quotes becomes a JSON value 
 value can therefore make a line invalid.
 """
 
+# Not compiled: it runs only when a config is loaded.
+
 import re
 from collections.abc import Iterable, Sequence
 from typing import Final

@@ -11,6 +11,8 @@ Inherited descriptors are never made non-blocking, because that would affect eve
 shares them.
 """
 
+# Not compiled: it runs once for each batch of lines.
+
 import errno
 import fcntl
 import os

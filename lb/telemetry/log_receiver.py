@@ -11,6 +11,8 @@ rsyslog nor journald parses RFC 5424 there by default.
 Python's `SysLogHandler` is not used, because it sends no RFC 5424 header and does not reconnect over TCP.
 """
 
+# Not compiled: it runs only for timer ticks and occasional events.
+
 import os
 import re
 import select

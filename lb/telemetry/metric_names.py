@@ -6,6 +6,8 @@ Units are base units (seconds, bytes). The configuration bounds label cardinalit
 of routes, upstreams and backends, never a path or a client.
 """
 
+# Not compiled: it is a table.
+
 from enum import StrEnum
 from typing import NamedTuple
 

@@ -21,6 +21,8 @@ against the bounds of the copy, so corruption results only in missing series.
 `exposition` renders the scrape text. Exemplars and summaries are not supported.
 """
 
+# Not compiled: it runs only for timer ticks and occasional events.
+
 import mmap
 import os
 import struct

@@ -1,7 +1,5 @@
-"""The build hook checks its lists of modules, announces compiling, and passes each flag once."""
+"""The build hook chooses its modules, announces compiling, and passes each flag once."""
 
-import re
-import shutil
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import SimpleNamespace
@@ -55,43 +53,38 @@ def build(hook: Any, root: Path) -> None:
             plugin._directory.cleanup()
 
 
-def test_module_lists_match_the_checkout(hook: Any) -> None:
-    hook.check_module_lists(ROOT)
+@pytest.mark.parametrize(
+    ("path", "text", "is_data_path", "is_consensus"),
+    [
+        ("lb/proxy/inner/new.py", "", True, False),
+        ("lb/proxy/new.py", "# Not compiled: it has coroutines.", False, False),
+        ("lb/proxy/__init__.py", "", False, False),
+        ("lb/proxying/new.py", "", False, False),
+        ("lb/net/new.py", "# Compiled: it runs for most requests.", True, False),
+        ("lb/raft/new.py", "", False, True),
+        ("lb/registry/new.py", "# Compiled with Raft: every member runs it.", False, True),
+    ],
+)
+def test_a_marker_overrides_the_rule_of_a_package(
+    hook: Any, tmp_path: Path, path: str, text: str, is_data_path: bool, is_consensus: bool
+) -> None:
+    (tmp_path / path).parent.mkdir(parents=True)
+    (tmp_path / path).write_text(f'"""A module."""\n\n{text}\n')
 
-    data_path = hook.data_path_modules(ROOT)
-    assert "lb/proxy/exchanges/exchange.py" in data_path
-    assert "lb/proxy/worker.py" not in data_path
-    consensus = hook.find_modules(ROOT, hook.CONSENSUS_MODULES)
-    assert {"lb/raft/node.py", "lb/registry/state_machine.py"} <= {*consensus}
+    assert hook.data_path_modules(tmp_path) == [path] * is_data_path
+    assert hook.consensus_modules(tmp_path) == [path] * is_consensus
 
 
 @pytest.mark.parametrize("setting", ["", "1"])
-@pytest.mark.parametrize("moved", ["lb/net/cidr.py", "lb/registry/codec.py", "lb/proxy/worker.py"])
-def test_build_fails_if_a_listed_module_has_moved(
-    hook: Any, project: Path, monkeypatch: pytest.MonkeyPatch, moved: str, setting: str
+@pytest.mark.parametrize("package", ["lb/http3", "lb/raft"])
+def test_build_fails_if_a_listed_package_has_moved(
+    hook: Any, project: Path, monkeypatch: pytest.MonkeyPatch, package: str, setting: str
 ) -> None:
     monkeypatch.setenv("ACCORD_COMPILE", setting)
-    (project / moved).rename((project / moved).with_name("moved.py"))
+    (project / package).rename(project / "lb/moved")
 
-    with pytest.raises(SystemExit, match=re.escape(f": {moved}. ")):
+    with pytest.raises(SystemExit, match=rf": {package}\. "):
         build(hook, project)
-
-
-@pytest.mark.parametrize("package", ["lb/http3", "lb/raft"])
-def test_build_fails_if_a_listed_package_has_no_module(hook: Any, project: Path, package: str) -> None:
-    shutil.rmtree(project / package)
-    (project / package).mkdir()
-    (project / package / "__init__.py").touch()
-
-    with pytest.raises(SystemExit, match=f": {package}/"):
-        build(hook, project)
-
-
-def test_build_fails_if_an_excluded_module_would_not_be_compiled_anyway(hook: Any) -> None:
-    hook.EXCLUDED["lb/model.py"] = "no pattern matches it"
-
-    with pytest.raises(SystemExit, match=r": lb/model\.py\. "):
-        build(hook, ROOT)
 
 
 def test_compiling_is_announced_before_it_starts(hook: Any, capsys: pytest.CaptureFixture[str]) -> None:
@@ -125,7 +118,7 @@ def test_each_compiler_option_is_passed_once(hook: Any) -> None:
 
 
 def test_ci_omits_the_compiled_run_only_for_packages_without_compiled_modules(hook: Any) -> None:
-    modules = hook.find_modules(ROOT, (*hook.DATA_PATH_PATTERNS, *hook.CONSENSUS_MODULES))
+    modules = [*hook.data_path_modules(ROOT), *hook.consensus_modules(ROOT)]
     packages = {each.name for each in (ROOT / "lb").iterdir()}
 
     assert packages - {Path(each).parts[1] for each in modules} >= NOT_COMPILED

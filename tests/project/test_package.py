@@ -158,7 +158,7 @@ def test_installation_without_http3_says_how_to_get_it(installed: Path, tmp_path
 def test_no_attribute_name_collides_with_a_c_macro() -> None:
     """Attributes get a `_` prefix in C, where `__unix` and `__linux` are macros for 1."""
     hook = runpy.run_path(str(ROOT / "hatch_build.py"))
-    compiled = [*hook["data_path_modules"](ROOT), *hook["find_modules"](ROOT, hook["CONSENSUS_MODULES"])]
+    compiled = [*hook["data_path_modules"](ROOT), *hook["consensus_modules"](ROOT)]
 
     taken = re.compile(r"self\._(?:unix|linux|i386)\b")
     assert not [name for name in compiled if taken.search((ROOT / name).read_text())]

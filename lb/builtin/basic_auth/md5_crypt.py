@@ -1,5 +1,7 @@
 """Apache's `$apr1$` password hash, the default of `htpasswd`. It is widely used but weak."""
 
+# Not compiled: a hash function takes most of its time.
+
 from hashlib import md5
 from hmac import compare_digest
 from typing import Final

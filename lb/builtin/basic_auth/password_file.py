@@ -1,5 +1,7 @@
 """Parses a password file, and decides whom an invalid one still admits."""
 
+# Not compiled: it runs only when a config is loaded.
+
 from lb.builtin.basic_auth.hashes import check_user, without_comment
 from lb.support.text_files import NOT_UTF8, decode_lines, is_garbled
 

@@ -1,5 +1,7 @@
 """Verifies `$1$`, `$5$` and `$6$` password hashes with the system's libcrypt, as nginx does."""
 
+# Not compiled: a hash function takes most of its time.
+
 import ctypes
 from contextlib import suppress
 from functools import cache

@@ -5,6 +5,8 @@ A signature covers the issuer, the client, and either the host with its site or 
 cookie that is copied to any other place is invalid there.
 """
 
+# Not compiled: it runs only for a few requests.
+
 import hmac
 import json
 import math

@@ -6,6 +6,8 @@ that entry has another term. Until then its outcome is unknown, and the caller m
 anything more definite.
 """
 
+# Compiled with Raft: every member runs it for each write.
+
 import asyncio
 from collections import defaultdict
 from enum import Enum

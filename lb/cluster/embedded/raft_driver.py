@@ -11,6 +11,8 @@ does any other work, and the last one is delivered when it is due. The caller ch
 to sleep through, using `can_sleep_through_ticks`.
 """
 
+# Compiled with Raft: every member runs it for each write.
+
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, Protocol

@@ -8,6 +8,8 @@ Integers are little-endian. TLS provides confidentiality and integrity for the s
 `connection` interprets the frames, and docs/design/formats.md specifies their bodies.
 """
 
+# Compiled with Raft: every member runs it for each write.
+
 import struct
 from collections.abc import Iterator
 from enum import IntEnum

@@ -1,5 +1,7 @@
 """The values of a header, cookie or query parameter, prepared for matching."""
 
+# Not compiled: mypyc cannot compile a subclass of list.
+
 from functools import cached_property
 
 

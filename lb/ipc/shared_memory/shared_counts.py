@@ -10,6 +10,8 @@ which is the same in every block, and a tag. A word holds the tag in its upper h
 lower half, or is zero. If a bucket is full, other workers do not see the count until there is room.
 """
 
+# Compiled: it runs for requests under a limit.
+
 import mmap
 import os
 from hashlib import blake2b

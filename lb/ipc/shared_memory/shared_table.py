@@ -23,6 +23,8 @@ call `memory_fence` between them.
 The table does not support resizing, counting or deletion. Its size is fixed at startup.
 """
 
+# Compiled: it runs for requests under a rate limit.
+
 import mmap
 import os
 import sys

@@ -6,6 +6,8 @@ While no controller is connected, the worker decides by itself, and reports its 
 next controller.
 """
 
+# Not compiled: it runs only for a few requests.
+
 import logging
 import random
 from collections.abc import Callable, Mapping

@@ -1,5 +1,7 @@
 """Logs the error output of an endpoint's scripts. By default, PHP-FPM keeps no other copy of it."""
 
+# Not compiled: it runs only for a few requests.
+
 import logging
 from time import monotonic
 from typing import Final

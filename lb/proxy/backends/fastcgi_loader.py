@@ -1,5 +1,7 @@
 """Imports the FastCGI connections and their pool when a config first uses them."""
 
+# Not compiled: it runs only when a config is loaded.
+
 from collections.abc import Callable
 
 from lb.proxy.backends.pool import Pool

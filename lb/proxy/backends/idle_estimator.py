@@ -7,6 +7,8 @@ therefore stays below the shortest idle time observed. It raises that limit grad
 longer idle times only with requests that can be retried.
 """
 
+# Not compiled: it runs at most once for each connection.
+
 from math import inf
 from typing import Final
 

@@ -9,6 +9,8 @@ than remains free, so that one client's many bodies cannot take it all. Several 
 body that must not wait can evict one whose client transfers it very slowly.
 """
 
+# Not compiled: it runs only for a few requests.
+
 import asyncio
 import errno
 import logging

@@ -7,6 +7,8 @@ not read and the client's does not write. The client's protocol gets the same pa
 resume_writing() calls that its transport would make.
 """
 
+# Not compiled: it runs only for a few requests.
+
 import asyncio
 import os
 from collections.abc import Callable

@@ -1,5 +1,7 @@
 """Works out how long an instance was stopped, so that its cached responses keep ageing meanwhile."""
 
+# Not compiled: only the controller runs it.
+
 from typing import Final, NamedTuple
 
 CLOCK_STEP_S_MAX: Final = 1.0  # The wall clock may fall behind by this much, because NTP corrects it.

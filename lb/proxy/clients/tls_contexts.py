@@ -11,6 +11,8 @@ A certificate's context takes about a millisecond to build, so it is built when 
 for it, and is kept until the certificate or the settings change. A change applies to new connections.
 """
 
+# Not compiled: it runs only when a config is loaded.
+
 import logging
 import ssl
 import sys

@@ -1,5 +1,7 @@
 """Imports the rest of this package when a config first uses FastCGI."""
 
+# Not compiled: it runs only when a config is loaded.
+
 from collections.abc import Callable
 
 

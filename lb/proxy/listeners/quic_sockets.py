@@ -1,5 +1,7 @@
 """Opens and closes a worker's UDP sockets. The QUIC libraries are loaded only when the first one arrives."""
 
+# Not compiled: it is loaded only for HTTP/3, and ngtcp2 does the work.
+
 import asyncio
 import socket
 from collections.abc import Iterable

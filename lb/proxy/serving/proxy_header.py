@@ -7,6 +7,8 @@ bytes after the header, to the connection's real protocol (TLS, HTTP or TCP), wh
 of this stage.
 """
 
+# Not compiled: it runs at most once for each connection.
+
 import asyncio
 from time import monotonic
 from typing import Final

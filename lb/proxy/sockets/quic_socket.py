@@ -1,5 +1,7 @@
 """A UDP socket that exchanges datagrams together with their paths, in the form that `lb.net.quic` uses."""
 
+# Not compiled: it is loaded only for HTTP/3, and ngtcp2 does the work.
+
 import errno
 import socket
 import struct

@@ -1,5 +1,7 @@
 """One QUIC connection's packets, timer and connection IDs, presented as an asyncio transport."""
 
+# Not compiled: it is loaded only for HTTP/3, and ngtcp2 does the work.
+
 import asyncio
 import ssl
 from abc import ABC, abstractmethod

@@ -6,6 +6,8 @@ third of its send buffer is free, which can be over a megabyte, or a minute for 
 progress is measured in bytes that TCP has acknowledged.
 """
 
+# Not compiled: it runs only for a few requests.
+
 import asyncio
 import socket
 import struct

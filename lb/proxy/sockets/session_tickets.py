@@ -9,6 +9,8 @@ resumed only on the worker that created it.
 The secrets must never reach a disk, so the members of a cluster do not share them through the log.
 """
 
+# Not compiled: it runs at most once for each connection.
+
 import hmac
 import logging
 import ssl

@@ -5,6 +5,8 @@ Timestamps cannot decide this. Deployments copy files in any order, rollbacks re
 container images give all files the same date. All functions block, so they run in disk threads.
 """
 
+# Not compiled: it runs only for a few requests.
+
 import gzip
 import importlib
 import zlib
