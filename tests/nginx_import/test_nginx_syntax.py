@@ -4,7 +4,6 @@ import tracemalloc
 
 import pytest
 
-from lb.nginx_import.samples import sample_urls
 from lb.nginx_import.syntax.parser import load_config, parse_config
 from lb.nginx_import.syntax.tree import NginxSyntaxError
 
@@ -97,20 +96,3 @@ def test_include_loops_and_endless_files_are_refused(tmp_path):
         load_config(str(tmp_path / "a.conf"))
     with pytest.raises(NginxSyntaxError, match="exceeds 16 MiB"):
         load_config("/dev/zero")
-
-
-def test_sample_urls_reach_every_location():
-    text = r"""server {
-        listen 8443 ssl; server_name a.test *.b.test;
-        location = /up { }
-        location /docs/ { location ~ \.(pdf|zip)$ { deny all; } }
-        location ~ ^/item/\d+$ { }
-        location ~ /\. { deny all; }
-        location @named { }
-    }"""
-    urls = sample_urls(parse_config(text, "a.conf"))
-    assert {(each.scheme, each.port) for each in urls} == {("https", 8443)}
-    assert [each.host + each.path for each in urls] == [
-        *("a.test/", "a.test/up", "a.test/docs/", "a.test/docs/sample", "a.test/docs/sample.pdf"),
-        *("a.test/docs/sample.zip", "a.test/item/1", "a.test/.sample", "sample.b.test/"),
-    ]

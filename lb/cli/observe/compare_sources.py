@@ -51,8 +51,10 @@ class RequestSources:
         if others := sorted({f"{each.port} ({each.scheme})" for each in set(samples) - set(usable)}):
             self.notes.append(f"{path} also listens on port {', '.join(others)}; compare that separately")
         for each in usable:
+            if each.method not in SAFE_METHODS:
+                continue
             try:
-                request = make_request("GET", each.path, each.host)
+                request = make_request(each.method, each.target, each.host)
             except ValueError as error:
                 self.notes.append(f"{each.source} is skipped: {error}")
             else:
