@@ -1,5 +1,5 @@
 """
-Checks that this Python has every name that Accord uses from the modules that wrap system calls.
+Checks that this Python has every name that Accord uses from the modules that wrap system libraries.
 
 Portable builds, such as the one in the standalone bundle, are compiled against an old libc and omit
 newer functions and constants. A smoke test does not reach every use, so
@@ -15,7 +15,19 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-MODULES = {"errno", "fcntl", "mmap", "os", "resource", "select", "signal", "socket", "ssl", "time"}
+MODULES = {
+    "compression.zstd",
+    "errno",
+    "fcntl",
+    "mmap",
+    "os",
+    "resource",
+    "select",
+    "signal",
+    "socket",
+    "ssl",
+    "time",
+}
 
 
 def missing_names(path: Path) -> Iterator[str]:
