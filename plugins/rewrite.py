@@ -183,7 +183,8 @@ class Rewrite(Plugin["Rewrite.Config"]):
             return
         headers = res.headers
         if self.config.redirects:
-            names = (req.host, self.config.host or "", res.backend, res.endpoint.rpartition(" ")[2])
+            sent = req._origin.forwarded_host().decode("latin-1")
+            names = (req.host, sent, res.backend, res.endpoint.rpartition(" ")[2])
             hosts = {_without_default_port(name.removeprefix("https://")) for name in names if name}
             for name in ("Location", "Content-Location"):
                 if url := headers.get(name):

@@ -60,6 +60,7 @@ class RequestSource(Protocol):
 
     def backend_keys(self) -> tuple[str, ...]: ...
     def endpoint_names(self) -> tuple[str, ...]: ...
+    def forwarded_host(self) -> bytes: ...  # empty if the backend gets its own address
 
 
 class HeadSource(Protocol):
