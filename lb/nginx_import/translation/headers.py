@@ -1,13 +1,15 @@
 """Translates the directives that set, add and hide headers."""
 
 import re
+from dataclasses import replace
 from typing import Final
 
 from lb.nginx_import.semantics.processing import Processing
 from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
 from lb.nginx_import.semantics.values import Capture, Variable
 from lb.nginx_import.syntax.tree import Directive
-from lb.nginx_import.translation.drafts import Table
+from lb.nginx_import.translation.header_rules import HeaderRules, ResponseHeader, Statuses
+from lb.nginx_import.translation.quantities import seconds_of
 from lb.nginx_import.translation.templates import fill
 
 # Accord sets these itself. The values are nginx's usual ways to get the same result.
@@ -32,15 +34,7 @@ _PLACEHOLDERS: Final = {
     "server_protocol": "{protocol}",
 }
 _REQUEST_PLACEHOLDERS: Final = {"request_uri": "{target}", "args": "{query}"}
-_SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604_800, "M": 2_592_000, "y": 31_536_000}
 _TEN_YEARS_S: Final = 315_360_000
-
-
-def seconds_of(text: str) -> int | None:
-    """Return a duration such as `1h30m` in seconds, or None if it has another form."""
-    if not re.fullmatch(r"(?:[0-9]{1,9}[smhdwMy] ?)*(?:[0-9]{1,9})?", text) or not text:
-        return None
-    return sum(int(count) * _SECONDS[unit or "s"] for count, unit in re.findall(r"([0-9]+)([a-zM]?)", text))
 
 
 def cache_control(state: Processing, report: ImportReport) -> str:
@@ -51,7 +45,7 @@ def cache_control(state: Processing, report: ImportReport) -> str:
         return "no-cache"
     if seconds is None and text != "off":
         report.lost(state.scope.inherited("expires")[-1], "only a fixed duration is translated")
-    return "" if seconds is None else f"max-age={seconds}"
+    return "" if seconds is None else f"max-age={seconds:.0f}"
 
 
 def identity_headers(state: Processing, report: ImportReport) -> list[str]:
@@ -66,9 +60,9 @@ def identity_headers(state: Processing, report: ImportReport) -> list[str]:
     return names
 
 
-def request_rules(state: Processing, report: ImportReport, directive_name: str) -> Table:
-    """Return the `request` table of the `headers` plugin. `Host` is a setting of the upstream instead."""
-    rules: Table = {"remove": [], "set": {}}
+def request_rules(state: Processing, report: ImportReport, directive_name: str) -> dict[str, str]:
+    """Return the headers for the backend. `Host` is a setting of the upstream instead."""
+    rules: dict[str, str] = {}
     copied = identity_headers(state, report) if state.scope.inherited("auth_request") else []
     for header in report.take(state.scope, directive_name):
         name, text = header.args
@@ -77,54 +71,43 @@ def request_rules(state: Processing, report: ImportReport, directive_name: str) 
                 report.changed(header, "Accord sets this header itself; behind a proxy, set trusted_proxies")
         elif name.lower() != "host" and text.lower() != "$http_" + name.lower().replace("-", "_"):
             # Without a value, the header is removed, because the backend may trust it.
-            if value := "" if name in copied else _header_value(header, state, report):
-                rules["set"][name] = value
-            else:
-                rules["remove"].append(name)
+            value = "" if name in copied else _header_value(header, state, report)
+            rules[name] = value or rules.get(name, "")
     return rules
 
 
-def headers_plugin(
-    state: Processing, report: ImportReport, request: Table, replaced: Table, *, only_errors: bool = False
-) -> list[Table]:
-    """
-    Return the `headers` plugin, if one is needed.
-
-    Args:
-        replaced: The response headers to set.
-        only_errors: Whether every response is an error of Accord's own, and must get `replaced`.
-    """
-    added: dict[str, str] = {}
-    for_errors = only_errors
+def response_rules(state: Processing, report: ImportReport) -> HeaderRules:
+    """Return the headers that a block adds to its responses, and those of a backend that it hides."""
+    added: list[ResponseHeader] = []
     for header in report.take(state.scope, "add_header"):
-        is_always = header.args[2:] == ("always",)
-        if only_errors and not is_always:
-            continue
-        name = next((each for each in added if each.lower() == header.args[0].lower()), header.args[0])
-        if name.lower() in _FRAMING:
+        name = header.args[0].lower()
+        if name in _FRAMING:
             report.changed(header, "Accord sets this header itself, where it applies")
+        elif name == "set-cookie" and any(each.name.lower() == name for each in added):
+            report.lost(header, "the headers plugin adds only one cookie")
         elif value := _header_value(header, state, report):
-            if name.lower() == "content-type":
-                replaced = {**replaced, "Content-Type": value}
-                continue
-            if name in added and name.lower() == "set-cookie":
-                report.lost(header, "the headers plugin adds only one cookie")
-                continue
-            added[name] = f"{added[name]}, {value}" if name in added else value
-            for_errors |= is_always
+            if name == "content-type":
+                added = [each for each in added if each.name.lower() != name]
+            statuses = Statuses.ALL if header.args[2:] == ("always",) else Statuses.SUCCESSFUL
+            added.append(ResponseHeader(header.args[0], value, statuses, replaces=name == "content-type"))
     hidden = [
         each.args[0]
         for name in ("proxy_hide_header", "fastcgi_hide_header", "grpc_hide_header")
         for each in report.take(state.scope, name)
     ]
-    response = {"remove": list(dict.fromkeys(hidden)), "set": replaced, "append": added}
-    tables = {"request": _without_empty(request), "response": _without_empty(response), "errors": for_errors}
-    settings = _without_empty(tables)
-    return [{"use": "headers", **settings}] if settings else []
+    return HeaderRules(hidden=tuple(dict.fromkeys(hidden)), response=tuple(added))
 
 
-def _without_empty(table: Table) -> Table:
-    return {key: value for key, value in table.items() if value}
+def with_expiry(headers: HeaderRules, state: Processing, report: ImportReport) -> HeaderRules:
+    """Add the header of `expires`, for responses that are no files."""
+    value = cache_control(state, report)
+    expiry = [ResponseHeader("Cache-Control", value, replaces=True)] if value else []
+    return replace(headers, response=(*expiry, *headers.response))
+
+
+def compresses(state: Processing, report: ImportReport) -> bool:
+    """Whether a block compresses its responses."""
+    return report.setting(state.scope, "gzip") == "on"
 
 
 def _header_value(header: Directive, state: Processing, report: ImportReport) -> str:

@@ -1,6 +1,7 @@
 """Translates `proxy_pass` and `grpc_pass`: the backend, and the path and Host header that it gets."""
 
 import re
+from dataclasses import replace
 from typing import Final
 
 from lb.nginx_import.semantics.locations import split_location
@@ -8,7 +9,9 @@ from lb.nginx_import.semantics.processing import Processing, ServerRules
 from lb.nginx_import.semantics.report import UntranslatableError
 from lb.nginx_import.semantics.values import Value, Variable, join, leading_text, literal
 from lb.nginx_import.syntax.tree import Directive
-from lb.nginx_import.translation.drafts import Handling, PoolDraft, Table
+from lb.nginx_import.translation.drafts import Table
+from lb.nginx_import.translation.forwarding import route_limits
+from lb.nginx_import.translation.plans import Backend, Plan
 from lb.nginx_import.translation.pools import translate_pool
 from lb.nginx_import.translation.templates import replace_prefix, rewrite_plugin
 
@@ -20,8 +23,8 @@ _UNCHANGED: Final[tuple[Value, ...]] = (
 )
 
 
-def translate_proxy(rules: ServerRules, state: Processing, directive: Directive, handling: Handling) -> None:
-    """Add the upstream of `directive`, and the changes to the path, to `handling`."""
+def translate_proxy(rules: ServerRules, state: Processing, directive: Directive, plan: Plan) -> Plan:
+    """Return `plan` with the upstream of `directive`, and the changes to the path."""
     value = state.variables.value(directive.args[0])
     url = _URL.fullmatch(leading_text(value))
     rest = value[1:]
@@ -41,22 +44,30 @@ def translate_proxy(rules: ServerRules, state: Processing, directive: Directive,
         pool.settings["protocol"] = "h2"
     if rules.report.setting(state.scope, "underscores_in_headers") == "on":
         pool.settings["underscores_in_headers"] = True
-    handling.pool = pool
     uri = join((url[3] or "", *rest))
+    rewrites = plan.rewrites
     if "$" in directive.args[0]:
-        _replace_uri(state, directive, uri, handling)
+        rewrites = _replace_uri(state, directive, uri, rewrites)
     elif uri:
-        handling.rewrites += _replace_location(rules, state, directive, leading_text(uri))
-    default_host = "localhost" if address.startswith("unix:") else re.sub(":(80|443)$", "", address)
-    handling.rewrites += _set_host(rules, state, directive, pool, default_host)
+        rewrites += tuple(_replace_location(rules, state, directive, leading_text(uri)))
+    backend = Backend(pool, route_limits(state.scope, directive, rules.report))
+    host = _fixed_host(rules, state, directive, address)
+    if host in ("backend", "preserve"):  # These are keywords in host_header.
+        backend = backend._replace(host=host)
+    elif host:
+        pool.settings["host_header"] = "backend" if pool.settings["backends"] == [host] else host
+    return replace(plan, backend=backend, rewrites=rewrites)
 
 
-def _replace_uri(state: Processing, directive: Directive, uri: Value, handling: Handling) -> None:
+def _replace_uri(
+    state: Processing, directive: Directive, uri: Value, rewrites: tuple[Table, ...]
+) -> tuple[Table, ...]:
     """With a variable in `proxy_pass`, its URI replaces the whole path and query."""
     if uri == _UNCHANGED[0]:
-        handling.rewrites.clear()
-    elif uri and uri != _UNCHANGED[1]:
-        handling.rewrites.append(rewrite_plugin(directive, uri, state.variables, len(state.changes)))
+        return ()
+    if not uri or uri == _UNCHANGED[1]:
+        return rewrites
+    return (*rewrites, rewrite_plugin(directive, uri, state.variables, len(state.changes)))
 
 
 def _replace_location(rules: ServerRules, state: Processing, directive: Directive, uri: str) -> list[Table]:
@@ -75,10 +86,9 @@ def _replace_location(rules: ServerRules, state: Processing, directive: Directiv
     return [plugin]
 
 
-def _set_host(
-    rules: ServerRules, state: Processing, directive: Directive, pool: PoolDraft, host: str
-) -> list[Table]:
-    """Set the upstream's `host_header`, or return the plugin that does so instead."""
+def _fixed_host(rules: ServerRules, state: Processing, directive: Directive, address: str) -> str:
+    """Return the Host header for the backend, or "" if that is the client's."""
+    host = "localhost" if address.startswith("unix:") else re.sub(":(80|443)$", "", address)
     for header in state.scope.inherited(directive.name.replace("pass", "set_header")):
         if header.args[0].lower() != "host" or header.args[1] == "$proxy_host":
             continue
@@ -86,9 +96,6 @@ def _set_host(
         if not text or text == "_":
             if not _CLIENT_HOST.fullmatch(header.args[1]):
                 rules.report.changed(header, "the backend gets the client's Host header")
-            return []
+            return ""
         host = text
-    if host in ("backend", "preserve"):  # These are keywords in host_header.
-        return [{"use": "rewrite", "host": host}]
-    pool.settings["host_header"] = "backend" if pool.settings["backends"] == [host] else host
-    return []
+    return host
