@@ -13,7 +13,7 @@ DJANGO := out/django
 LOCK = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version $(PYTHON_VERSION) --generate-hashes \
   --no-annotate --custom-compile-command "make -f tools/Makefile lock"
 
-.PHONY: lock newest oldest audit lock-oldest compat-list sizes transcripts pictures recording simulate explore mutants mutation-tests soak-deep paths day
+.PHONY: lock newest oldest audit lock-oldest compat-list sizes transcripts pictures recording simulate explore mutants mutation-tests soak-deep paths nginx-import day
 
 lock: $(BIN)/uv ## Pin the latest dependency versions in requirements/
 	$(LOCK) pyproject.toml --group test --group lint --output-file $(REQUIREMENTS)/dev.txt
@@ -89,6 +89,9 @@ soak-deep: $(VENV)/.installed-dev compiler-packages ## Run the simulator and the
 
 paths: $(VENV)/.installed-dev frameworks-packages ## Check path rules against real servers (needs root; options: SPELLINGS=600, SEED=7)
 	PATH_SPELLINGS=$(or $(SPELLINGS),600) PATH_SEED=$(or $(SEED),7) $(PYTEST) --timeout $(TIMEOUT) -m long -rP tests/e2e/paths
+
+nginx-import: $(VENV)/.installed-dev test-packages ## Compare imported configs with real nginx (options: CONFIGS=1000, SEED=0)
+	PYTHONPATH=tests $(BIN)/python -m wire.generated_nginx --count $(or $(CONFIGS),1000) --first $(or $(SEED),0)
 
 # NEW and OLD are each a bundle's archive or an installed `lb`. By default, NEW is the result of
 # `make -f packaging/Makefile bundle`, and OLD is the newest release.
