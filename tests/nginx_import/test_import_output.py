@@ -54,6 +54,7 @@ def test_a_proxy_with_the_lines_of_certbot_becomes_one_short_site():
             if ($host = www.shop.example) { return 301 https://$host$request_uri; }
             if ($host = shop.example) { return 301 https://$host$request_uri; }
             listen 80;
+            listen [::]:80;
             server_name shop.example www.shop.example;
             return 404;
         }""")
@@ -288,7 +289,7 @@ def test_a_stream_relays_only_what_it_can_protect():
         server { listen 6379; deny 10.0.0.9; proxy_pass 10.0.0.6:6379; }
     }""")
     assert [(each["address"], each["allow"]) for each in config["listener"].values()] == [
-        (":5432", "10.0.0.0/8")
+        ("0.0.0.0:5432", "10.0.0.0/8")
     ]
     assert result.closes_routes
 

@@ -96,3 +96,27 @@ def test_include_loops_and_endless_files_are_refused(tmp_path):
         load_config(str(tmp_path / "a.conf"))
     with pytest.raises(NginxSyntaxError, match="exceeds 16 MiB"):
         load_config("/dev/zero")
+
+
+DUMP = "# configuration file /n/nginx.conf:\nhttp { include a; }\n\n# configuration file /n/a:\nserver { }\n"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"sudo: unable to resolve host web1\n{DUMP}",
+        f"# Saved before the move; do not edit.\n\n{DUMP}",
+        f"ann@web1:~$ cd /etc; sudo nginx -T\n[sudo] password for ann:\n{DUMP}",
+        f"{DUMP}nginx: configuration file /n/nginx.conf test is successful\n",
+        DUMP.replace("\n\n", "\n2027/01/08 10:00:00 [warn] 7#7: conflicting server name\n\n"),
+        DUMP.replace("\n", " \r\n"),
+        "".join(f"    {line}" for line in DUMP.splitlines(keepends=True)),
+    ],
+)
+def test_a_dump_is_read_as_people_save_it(text):
+    assert [each.place for each in parse_config(text, "dump.txt").http.children] == ["a:1"]
+
+
+def test_a_dump_without_its_first_heading_is_refused():
+    with pytest.raises(NginxSyntaxError, match=r"dump\.txt:3: a file of nginx -T begins here"):
+        parse_config(DUMP.partition("\n")[2], "dump.txt")

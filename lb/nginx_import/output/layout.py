@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
+from lb.nginx_import.semantics.servers import ANY_IPV4, ANY_IPV6
 from lb.nginx_import.syntax.tree import Directive
 from lb.nginx_import.translation.drafts import (
     Handling,
@@ -164,8 +165,9 @@ class _Layout:
 def _listener_name(listener: ListenerDraft) -> str:
     address = listener.settings["address"]
     kind = "tcp" if "upstream" in listener.settings else "https" if listener.has_tls else "http"
-    is_usual = kind in _DEFAULT_LISTENERS and address == _DEFAULT_LISTENERS[kind]["address"]
-    return kind if is_usual else f"{kind}_{listener.port}"
+    usual = _DEFAULT_LISTENERS.get(kind, {}).get("address")
+    is_usual = address.removeprefix(ANY_IPV4).removeprefix(ANY_IPV6) == usual
+    return (kind if is_usual else f"{kind}_{listener.port}") + ("_ipv6" if address.startswith("[") else "")
 
 
 def _site_name(site: SiteDraft) -> str:

@@ -96,6 +96,12 @@ def split_location(block: Directive) -> tuple[str, str]:
     return block.args[0][:end], block.args[0][end:]
 
 
+def is_predicate(block: Directive) -> bool:
+    """Whether a `location` takes the requests for which a variable is true, as nginx 1.31.5 allows."""
+    modifier, text = split_location(block)
+    return not modifier and text.startswith("$")
+
+
 class LocationOrder:
     """The locations of a server. Raises UntranslatableError if there are too many."""
 
@@ -106,6 +112,12 @@ class LocationOrder:
         for block in blocks:
             if split_location(block)[0] not in ("", "=", "^~", "~", "~*"):
                 raise UntranslatableError(block, "nginx has no such modifier")
+            if split_location(block) in (("", ""), ("^~", "")):
+                raise UntranslatableError(block, "an empty prefix has no translation")
+            if is_predicate(block) and (block.parent is not server or block.find("location")):
+                raise UntranslatableError(block, "nested locations with a variable have no translation")
+        self._server = server
+        self._predicates = list(filter(is_predicate, blocks))
         early, late = _flatten(server, "/", [])
         everything = [*early, *late, Location(PathSet(PathKind.PREFIX, "/"), server)]
         self.exact: dict[str, Location] = {}
@@ -115,6 +127,14 @@ class LocationOrder:
         others = [each for each in everything if each.paths.kind is not PathKind.EXACT]
         self.ranked = others[: 1 + [each.paths.is_everything for each in others].index(True)]
         self.named = {each.args[0]: each for each in server.find("location") if each.args[0][:1] == "@"}
+
+    def predicates_before(self, location: Location) -> list[Directive]:
+        """Return the predicate locations that outrank a location. They come right after the expressions."""
+        if location.block is self._server:
+            return self._predicates
+        outermost = next(each for each in location.block.scopes() if each.parent is self._server)
+        is_prefix = split_location(location.block)[0] in ("", "^~") and not location.adds_slash
+        return self._predicates if is_prefix and split_location(outermost)[0] != "^~" else []
 
     def find_path(self, path: str) -> Location | None:
         """Return the location for one path."""

@@ -47,7 +47,7 @@ _REQUESTED_FILE: Final = re.compile(
 # Nextcloud's way to send all scripts but a few to its front controller.
 _ALL_SCRIPTS_EXCEPT: Final = re.compile(r"\^/\(\?!(.+)\)")
 # The directives in which a variable can change where a request goes, or whether it is admitted.
-_DECIDING: Final = re.compile(r"if|set|map|return|rewrite|root|alias|try_files|\w+_pass|auth_\w+")
+_DECIDING: Final = re.compile(r"if|set|map|location|return|rewrite|root|alias|try_files|\w+_pass|auth_\w+")
 
 
 class Answer(NamedTuple):
@@ -149,7 +149,7 @@ class ServerRules:
         """Run all rules before the access checks. `location` is that of `paths`, if they have only one."""
         state = self.start(request, paths)
         if state.answer is None:
-            self._enter(state, location if location and not state.changes else self._choose(state))
+            self._enter(state, self._choose(state, None if state.changes else location))
         return state
 
     def redirect_internally(self, state: Processing, directive: Directive, target: str) -> Processing:
@@ -170,11 +170,14 @@ class ServerRules:
             self._enter(other, self._choose(other))
         return other
 
-    def _choose(self, state: Processing) -> Location:
-        location = self.locations.find(state.variables.paths)
+    def _choose(self, state: Processing, by_path: Location | None = None) -> Location:
+        location = by_path or self.locations.find(state.variables.paths)
         if location is None:
             rule = state.changes[-1].directive if state.changes else self.server
             raise UntranslatableError(rule, "after this rule, the location depends on the request")
+        for block in self.locations.predicates_before(location):
+            if state.variables.holds(block, Comparison(block.args[0])):
+                return Location(state.variables.paths, block)
         return location
 
     def _enter(self, state: Processing, location: Location) -> None:
@@ -198,6 +201,8 @@ class ServerRules:
             if state.jumps > INTERNAL_REDIRECTS_MAX:
                 raise UntranslatableError(state.changes[-1].directive, "it rewrites requests in a loop")
             self._enter(state, self._choose(state))
+        elif state.answer is None:
+            _check_client_address(state)
 
     def _is_limited(self, state: Processing) -> bool:
         """Apply `limit_except`. For the methods that it limits, nginx skips the location's rewrite rules."""
@@ -358,6 +363,15 @@ class ServerRules:
             return _Flow.STOP
         state.redirects.append(answer._replace(only_if=pattern))
         return _Flow.CONTINUE
+
+
+def _check_client_address(state: Processing) -> None:
+    """Raise UntranslatableError if `allow` or `deny` would judge another address than in nginx."""
+    rule = next((each for each in state.scope.inherited("allow", "deny")), None)
+    if rule is None or rule.args[0] == "all":
+        return
+    if difference := state.variables.request.origin.clients.difference(state.scope):
+        raise UntranslatableError(rule, difference)
 
 
 def _can_be_optional(state: Processing, rewrite: Directive, *, is_redirect: bool) -> bool:

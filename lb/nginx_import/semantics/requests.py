@@ -7,6 +7,8 @@ The importer runs the rules once for each combination of the answers, instead of
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from lb.nginx_import.semantics.clients import ClientSource
+
 OTHER_METHOD: Final = "OTHER"  # Stands for the methods that no rule names.
 
 
@@ -25,6 +27,7 @@ class Origin:
     host: str
     scheme: str
     port: int
+    clients: ClientSource = field(default_factory=ClientSource)
     asked: set[str] = field(default_factory=set)
 
     def read(self, name: str) -> str:

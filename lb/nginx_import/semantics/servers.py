@@ -6,11 +6,13 @@ from typing import Final, NamedTuple
 from lb.nginx_import.syntax.tree import Directive
 
 _HOST_NAME: Final = re.compile(r"(?:\*\.)?[a-z0-9][a-z0-9_.-]*")
-_ANY_ADDRESS: Final = ("*", "0.0.0.0", "[::]")
+ANY_IPV4: Final = "0.0.0.0"
+ANY_IPV6: Final = "[::]"
+_SPELLINGS: Final = {"": ANY_IPV4, "*": ANY_IPV4, "[::0]": ANY_IPV6, "localhost": "127.0.0.1"}
 
 
 class Listen(NamedTuple):
-    """One `listen`. `host` is empty for all addresses, and `port` is 0 for a Unix socket."""
+    """One `listen`. A wildcard `host` stands for one address family, and `port` is 0 for a Unix socket."""
 
     host: str
     port: int
@@ -34,7 +36,7 @@ def listens_of(server: Directive) -> list[Listen]:
         Listen(*_split_address(each.args[0]), frozenset({*each.args[1:], *implied}), each)
         for each in server.find("listen")
     ]
-    return found or [Listen("", 80, frozenset(implied), server)]
+    return found or [Listen(ANY_IPV4, 80, frozenset(implied), server)]
 
 
 def _split_address(text: str) -> tuple[str, int]:
@@ -43,7 +45,7 @@ def _split_address(text: str) -> tuple[str, int]:
     host, _, port = text.rpartition(":")
     if not re.fullmatch("[0-9]{1,5}", port):
         host, port = text, "80"
-    return "" if host in _ANY_ADDRESS else host, int(port)
+    return _SPELLINGS.get(host, host), int(port)
 
 
 def written_names(server: Directive) -> list[str]:

@@ -68,7 +68,7 @@ def load_config(path: str) -> NginxConfig:
 def parse_config(text: str, path: str) -> NginxConfig:
     """Parse the `text` of the file `path`, and read its includes. Raises NginxSyntaxError."""
     sources: Sources = DiskSources()
-    if is_dump(text):
+    if is_dump(text, path):
         sources = dump = DumpSources(text)
         path, text = next(iter(dump.files.items()))
     path = os.path.abspath(path)

@@ -10,8 +10,10 @@ from lb.nginx_import.syntax.tree import NginxSyntaxError
 from lb.support.text_files import decode_text
 
 BYTES_MAX: Final = 16 * 1024 * 1024  # Of one file, and of all files with each repeated include.
-_DUMP_HEADING: Final = re.compile(r"^# configuration\sfile (.+):\r?\n", re.MULTILINE)
-_DUMP_PREAMBLE: Final = re.compile(r"(?:nginx: .*\n|\d{4}/\d\d/\d\d .*\n|\s)*+")
+_DUMP_HEADING: Final = re.compile(r"^[ \t]*# configuration\sfile (.+):[ \t]*\r?\n", re.MULTILINE)
+# Standard error is not buffered like standard output, so its lines can be anywhere in a dump.
+_MESSAGE: Final = re.compile(r"^(?:nginx: |\d{4}/\d\d/\d\d \d\d:\d\d:\d\d \[).*\n?", re.MULTILINE)
+_DIRECTIVE_LINE: Final = re.compile(r"^[^#\n]*[;{}][ \t\r]*(?:#|$)", re.MULTILINE)
 _WILDCARD: Final = re.compile(r"[*?[]")
 
 
@@ -45,7 +47,7 @@ class DumpSources:
     """The files in the output of `nginx -T`. The first one is the main file."""
 
     def __init__(self, dump: str) -> None:
-        parts = _DUMP_HEADING.split(dump)
+        parts = _DUMP_HEADING.split(_MESSAGE.sub("", dump))
         self.files: dict[str, str] = {}
         for name, text in zip(parts[1::2], parts[2::2], strict=True):
             if self.files.setdefault(os.path.abspath(name), text).strip() != text.strip():
@@ -61,10 +63,21 @@ class DumpSources:
         return self.files[path]
 
 
-def is_dump(text: str) -> bool:
-    """Whether this is the output of `nginx -T`, with or without its standard error."""
-    preamble = _DUMP_PREAMBLE.match(text)
-    return _DUMP_HEADING.match(text, preamble.end() if preamble else 0) is not None
+def is_dump(text: str, name: str) -> bool:
+    """
+    Whether this is the output of `nginx -T`, perhaps after a prompt, a comment or another program's message.
+
+    Raises NginxSyntaxError if directives precede it, because their includes could mean either kind of source.
+    """
+    heading = _DUMP_HEADING.search(text)
+    if heading is None:
+        return False
+    if _DIRECTIVE_LINE.search(_MESSAGE.sub("", text[: heading.start()])):
+        problem = "a file of nginx -T begins here, after other directives; import the whole dump alone"
+        raise NginxSyntaxError(
+            name, 1 + text.count("\n", 0, heading.start()), f"{problem}, or remove this line"
+        )
+    return True
 
 
 def read_file(path: str) -> str:

@@ -2,9 +2,17 @@
 
 from dataclasses import dataclass, field
 
+from lb.nginx_import.semantics.clients import (
+    FORWARDED_FOR,
+    PROXY_PROTOCOL,
+    REAL_IP_DIRECTIVES,
+    ClientSource,
+    Trust,
+    trust_of,
+)
 from lb.nginx_import.semantics.directives import advice_if_harmless, is_needless, reason_for_unknown
 from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
-from lb.nginx_import.semantics.servers import Listen, listens_of
+from lb.nginx_import.semantics.servers import ANY_IPV4, ANY_IPV6, Listen, listens_of
 from lb.nginx_import.syntax.tree import Directive
 from lb.nginx_import.translation.access import address_rules
 from lb.nginx_import.translation.drafts import ListenerDraft, Table
@@ -19,6 +27,18 @@ class Port:
     servers: dict[Directive, None] = field(default_factory=dict)
     flags: set[str] = field(default_factory=set)
     default_server: Directive | None = None
+    is_dual_stack: bool = False
+
+    @property
+    def default(self) -> Directive:
+        """The server for the names that no other has."""
+        return self.default_server or next(iter(self.servers))
+
+    @property
+    def address(self) -> str:
+        """The address as Accord writes it."""
+        is_dual_stack = self.is_dual_stack or (self.listen.host == ANY_IPV6 and "ipv6only=off" in self.flags)
+        return f":{self.listen.port}" if is_dual_stack else self.listen.address
 
 
 def find_ports(block: Directive, report: ImportReport) -> list[Port]:
@@ -40,43 +60,47 @@ def find_ports(block: Directive, report: ImportReport) -> list[Port]:
                 port.flags |= listen.flags
                 if not listen.flags.isdisjoint(("default_server", "default")):
                     port.default_server = port.default_server or server
+    for port in [each for each in ports.values() if each.listen.host == ANY_IPV4]:
+        twin = ports.get(f"{ANY_IPV6}:{port.listen.port}")
+        if twin is not None and _behaviour(twin) == _behaviour(port):
+            port.is_dual_stack = True
+            del ports[twin.listen.address]
     return list(ports.values())
 
 
-def translate_listener(port: Port, report: ImportReport) -> tuple[ListenerDraft, bool]:
-    """Return an HTTP listener, and whether it finds the same client addresses as each of its servers."""
-    settings: Table = {"address": _address(port)}
+def _behaviour(port: Port) -> tuple[object, ...]:
+    return list(port.servers), port.default, port.flags & {"ssl", "proxy_protocol"}
+
+
+def translate_listener(port: Port, report: ImportReport) -> tuple[ListenerDraft, ClientSource]:
+    """Return an HTTP listener, and where it takes the client's address from."""
+    settings: Table = {"address": port.address}
     if "ssl" in port.flags:
         settings["tls"] = True
-        protocols = (port.default_server or next(iter(port.servers))).inherited("ssl_protocols")
+        protocols = port.default.inherited("ssl_protocols")
         if any(each.args == ("TLSv1.3",) for each in protocols):
             report.handled.update(protocols)
             settings["tls_min"] = "1.3"
-    if "proxy_protocol" in port.flags:
+    if has_proxy_protocol := "proxy_protocol" in port.flags:
         settings["proxy_protocol"] = True
-    trusts = {_trust(server, report) for server in port.servers}
-    if len(trusts) > 1:
-        for directive in (each for server in port.servers for each in server.inherited("set_real_ip_from")):
-            report.lost(directive, "trusted_proxies applies to a whole listener, whose servers disagree")
-    elif (trust := trusts.pop())[0]:
-        settings["trusted_proxies"] = list(trust[0])
-        if trust[1].lower() not in ("x-forwarded-for", "proxy_protocol"):
-            settings["client_ip_header"] = trust[1]
-    return ListenerDraft(settings, port.listen.directive, port.listen.port), len(trusts) <= 1
+    trusts = {trust_of(each, has_proxy_protocol=has_proxy_protocol) for each in port.servers}
+    clients = ClientSource(trusts.pop() if len(trusts) == 1 else Trust(), has_proxy_protocol)
+    if clients.trust.proxies:
+        proxies = (each.args[0] for each in port.default.inherited("set_real_ip_from"))
+        settings["trusted_proxies"] = list(dict.fromkeys(each.replace("unix:", "unix") for each in proxies))
+        if clients.trust.header not in (FORWARDED_FOR, PROXY_PROTOCOL):
+            settings["client_ip_header"] = report.setting(port.default, "real_ip_header", "X-Real-IP")
+    for server in port.servers:
+        _report_real_ip(server, clients, report)
+    return ListenerDraft(settings, port.listen.directive, port.listen.port), clients
 
 
-def _address(port: Port) -> str:
-    return port.listen.address.replace("localhost:", "127.0.0.1:")
-
-
-def _trust(server: Directive, report: ImportReport) -> tuple[tuple[str, ...], str]:
-    proxies = tuple(
-        dict.fromkeys(
-            each.args[0].replace("unix:", "unix") for each in report.take(server, "set_real_ip_from")
-        )
-    )
-    header = report.setting(server, "real_ip_header", "X-Real-IP")
-    return proxies, header if proxies else ""
+def _report_real_ip(server: Directive, clients: ClientSource, report: ImportReport) -> None:
+    """List each block in which logs, limits and backends may get another client address than before."""
+    for block in (server, *(each for each in server.walk() if each.find(*REAL_IP_DIRECTIVES))):
+        directives = [each for name in REAL_IP_DIRECTIVES for each in report.take(block, name)]
+        if directives and (difference := clients.difference(block)):
+            report.changed((block.find(*REAL_IP_DIRECTIVES) or directives)[0], difference)
 
 
 def translate_stream(stream: Directive, report: ImportReport) -> list[ListenerDraft]:
@@ -103,7 +127,7 @@ def _relay(port: Port, stream: Directive, report: ImportReport) -> Table:
         raise UntranslatableError(server, "only a plain relay to one upstream is translated")
     block = next((each for each in stream.find("upstream") if each.args[0] == target), None)
     settings = {
-        "address": _address(port),
+        "address": port.address,
         "protocol": "tcp",
         "upstream": translate_pool(target, block, report),
     }

@@ -31,9 +31,9 @@ class _Section(NamedTuple):
     variants: list[Variant]
 
 
-def translate_routes(rules: ServerRules, origin: Origin, *, knows_client: bool) -> list[RouteDraft]:
+def translate_routes(rules: ServerRules, origin: Origin) -> list[RouteDraft]:
     """Return the routes of a server. Raises UntranslatableError if none of its requests can be translated."""
-    sections = _Sections(rules, origin, HandlingTranslator(rules, knows_client=knows_client)).find()
+    sections = _Sections(rules, origin, HandlingTranslator(rules, knows_client=True)).find()
     directories = [each for each in sections if each.paths.kind is PathKind.PREFIX]
     sections = [_without_detours(each, directories, rules.report) for each in sections]
     exact = {each.paths.text for each in sections if each.paths.kind is PathKind.EXACT}
@@ -179,9 +179,12 @@ def _path_of(section: _Section, rules: ServerRules, exact: set[str], earlier: li
         gives_bare_path_nothing = all(
             each.refuses or (each.pool is None and "files" in each.settings) for each in handlings
         )
+        # A prefix route excludes nothing, so it would also take the paths that earlier rules have split off.
+        taken = [PathSet(PathKind.PREFIX, paths.text)]
+        taken += [] if bare in exact else [PathSet(PathKind.EXACT, bare)]
         if (
             (bare in exact or (gives_bare_path_nothing and owner is not None and owner.paths.is_everything))
-            and all(paths.is_within(other) is False for other in earlier)
+            and all(each.is_within(other) is False for other in earlier for each in taken)
             and all(_can_mount(each, bare) for each in handlings)
         ):
             return paths.text

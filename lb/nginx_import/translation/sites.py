@@ -3,12 +3,11 @@
 import os
 import re
 from copy import copy
-from typing import NamedTuple
 
+from lb.nginx_import.semantics.clients import ClientSource
 from lb.nginx_import.semantics.processing import ConfigContext, ServerRules
 from lb.nginx_import.semantics.report import UntranslatableError
 from lb.nginx_import.semantics.requests import Origin
-from lb.nginx_import.semantics.servers import host_names, is_name_pattern
 from lb.nginx_import.syntax.tree import Directive, NginxConfig
 from lb.nginx_import.translation.drafts import (
     ConfigDraft,
@@ -19,37 +18,29 @@ from lb.nginx_import.translation.drafts import (
     Table,
     closed_handling,
 )
-from lb.nginx_import.translation.listeners import Port, find_ports, translate_listener, translate_stream
+from lb.nginx_import.translation.hosts import PortNames, VirtualHost, without_covered_names
+from lb.nginx_import.translation.listeners import find_ports, translate_listener, translate_stream
 from lb.nginx_import.translation.routes import translate_routes
-
-
-class _VirtualHost(NamedTuple):
-    """One host name on one listener."""
-
-    host: str
-    listener: ListenerDraft
-    server: Directive
-    routes: list[RouteDraft]
 
 
 def translate_config(config: NginxConfig) -> ConfigDraft:
     """Return the listeners and sites for an nginx config."""
     context = ConfigContext(config)
     translator = _ServerTranslator(context)
+    ports = [(each, PortNames(each, context.report)) for each in find_ports(config.http, context.report)]
+    all_names = dict.fromkeys(name for _, names in ports for name in names.own)
     listeners: list[ListenerDraft] = []
-    hosts: list[_VirtualHost] = []
-    for port in find_ports(config.http, context.report):
-        listener, knows_client = translate_listener(port, context.report)
+    hosts: list[VirtualHost] = []
+    for port, names in ports:
+        listener, clients = translate_listener(port, context.report)
         listeners.append(listener)
-        found = []
-        for host, server in _servers_by_host(port, context).items():
-            origin = Origin(host, "https" if listener.has_tls else "http", port.listen.port)
-            routes = translator.routes(server, origin, knows_client=knows_client)
-            found.append(_VirtualHost(host, listener, server, routes))
-        hosts += _without_covered_names(found)
+        for host in names.own | all_names:
+            if server := names.server_for(host):
+                origin = Origin(host, "https" if listener.has_tls else "http", port.listen.port, clients)
+                hosts.append(VirtualHost(host, listener, server, translator.routes(server, origin)))
     for stream in config.root.find("stream"):
         listeners += translate_stream(stream, context.report)
-    return ConfigDraft(listeners, _group(hosts, context), context.report)
+    return ConfigDraft(listeners, _group(without_covered_names(hosts), context), context.report)
 
 
 class _ServerTranslator:
@@ -57,10 +48,10 @@ class _ServerTranslator:
 
     def __init__(self, context: ConfigContext) -> None:
         self._context = context
-        self._done: dict[tuple[Directive, bool], list[tuple[Origin, list[RouteDraft]]]] = {}
+        self._done: dict[tuple[Directive, ClientSource], list[tuple[Origin, list[RouteDraft]]]] = {}
 
-    def routes(self, server: Directive, origin: Origin, *, knows_client: bool) -> list[RouteDraft]:
-        done = self._done.setdefault((server, knows_client), [])
+    def routes(self, server: Directive, origin: Origin) -> list[RouteDraft]:
+        done = self._done.setdefault((server, origin.clients), [])
         for other, routes in done:
             if all(getattr(origin, each) == getattr(other, each) for each in other.asked):
                 return routes
@@ -70,7 +61,7 @@ class _ServerTranslator:
                 and self._context.report.setting(server, "ssl_reject_handshake") == "on"
             ):
                 return [RouteDraft("/", Handling({"respond": {"status": 444}}), server)]
-            routes = translate_routes(ServerRules(self._context, server), origin, knows_client=knows_client)
+            routes = translate_routes(ServerRules(self._context, server), origin)
         except UntranslatableError as error:
             routes = [RouteDraft("/", closed_handling(error), server)]
         if server.inherited("ssl_reject_handshake"):
@@ -79,70 +70,7 @@ class _ServerTranslator:
         return routes
 
 
-def _servers_by_host(port: Port, context: ConfigContext) -> dict[str, Directive]:
-    report = context.report
-    servers: dict[str, Directive] = {}
-    has_patterns = False
-    for server in port.servers:
-        for host in host_names(server):
-            if servers.setdefault(host, server) is not server:
-                report.changed(server, "an earlier server on the same port has one of its names, as in nginx")
-        for directive in report.take(server, "server_name"):
-            if any(map(is_name_pattern, directive.args)):
-                has_patterns = True
-                report.closed(
-                    directive, "Accord has no such patterns, so these names get 404; list each name"
-                )
-    default = port.default_server or next(iter(port.servers))
-    if port.default_server is None and any("." in each for each in host_names(default)):
-        report.changed(default, "nginx also sends unknown host names here, but Accord gives them 404")
-    elif not has_patterns:  # Otherwise the names that match a pattern would reach this server.
-        servers["*"] = default
-    _add_compared_hosts(servers)
-    return servers
-
-
-def _add_compared_hosts(servers: dict[str, Directive]) -> None:
-    """Give a name its own site if a wildcard covers it, and a condition of that server singles it out."""
-    for host, server in list(servers.items()):
-        for name in _compared_hosts(server) if "*" in host else ():
-            owners = (each for each in _covering_wildcards(name) if each in servers)
-            if name not in servers and next(owners, None) == host:
-                servers[name] = server
-
-
-def _compared_hosts(server: Directive) -> list[str]:
-    """Return the host names that the conditions of a server spell out."""
-    conditions = (" ".join(each.args) for each in server.walk() if each.name == "if")
-    return [
-        x[1]
-        for each in conditions
-        if (x := re.search(r"\$[^\s$]+ !?= ([a-z0-9][a-z0-9_.-]*) ?\)", each)) and "host" in each
-    ]
-
-
-def _covering_wildcards(name: str) -> list[str]:
-    return [
-        *("*" + name[index:] for index, char in enumerate(name) if char == "." and name[:index] != "*"),
-        "*",
-    ]
-
-
-def _without_covered_names(hosts: list[_VirtualHost]) -> list[_VirtualHost]:
-    """Leave out the names that the catch-all of their listener handles alike."""
-    by_name = {each.host: each for each in hosts}
-    catch_all = by_name.get("*")
-    return [
-        each
-        for each in hosts
-        if catch_all is None
-        or each is catch_all
-        or (each.server, each.routes) != (catch_all.server, catch_all.routes)
-        or any(name in by_name for name in _covering_wildcards(each.host)[:-1])
-    ]
-
-
-def _group(hosts: list[_VirtualHost], context: ConfigContext) -> list[SiteDraft]:
+def _group(hosts: list[VirtualHost], context: ConfigContext) -> list[SiteDraft]:
     """Merge the listeners of each name, then its redirect to HTTPS, and then the names of each server."""
     by_host: dict[str, list[SiteDraft]] = {}
     for each in hosts:
