@@ -14,6 +14,7 @@ SITE = '[site.shop]\nhost = "shop.test"\ntls = false\nbackends = "127.0.0.1:9001
         ('plugins = { use = "redirect", to = "https://other.test{path}?{query}" }', 1),
         ('plugins = { use = "headers", request.set.X-A = "${VALUE}" }', 2),
         ('plugins = { use = "headers", response.append.X-A = "{protocol}" }', 2),
+        ('plugins = { use = "headers", response.set.X-A = "b", success_only = true }', 3),
         ('health = { path = "/" }', 1),
         ('health = { path = "/", protocol = "h2" }', 3),
         ('protocol = "h2"\nstream_age_max = "1h"', 3),

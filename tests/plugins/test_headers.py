@@ -96,6 +96,8 @@ def test_unused_hooks_are_not_installed() -> None:
         ({"request": {"append": {"x": "a\nb"}}}, "must not contain control characters"),
         ({"request": {"set": {"x": "$request_uri"}}}, "such as {target}"),
         ({"request": {"put": {}}}, "put"),
+        ({"request": {"remove": "x"}, "success_only": True}, "success_only has no effect"),
+        ({"response": {"remove": "x"}, "success_only": True, "errors": True}, "contradict"),
     ],
 )
 def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:
@@ -111,6 +113,13 @@ def test_response_rules_on_proxy_generated_errors(request_: str, errors: bool, c
     config = {"response": {"set": {"Cache-Control": "public"}}, "errors": errors}
     backends = ("b1",) if request_ == "GET /pages" else ()
     got = call(PLUGIN, request_, config=config, response="404 Not Found", backends=backends).received
+    assert (got.headers.get("cache-control") == "public") is changed
+
+
+@pytest.mark.parametrize(("status", "changed"), [(200, True), (304, True), (404, False), (500, False)])
+def test_success_only_skips_the_errors_of_a_backend(status: int, changed: bool) -> None:
+    config = {"response": {"set": {"Cache-Control": "public"}}, "success_only": True}
+    got = call(PLUGIN, "GET /", config=config, response=f"{status} X", backends=("b1",)).received
     assert (got.headers.get("cache-control") == "public") is changed
 
 

@@ -51,7 +51,7 @@ def _request_header(req: object, name: str) -> str:
 
 
 class HeaderSteps:
-    """The changes to one message, in order. With `errors`, they also apply to Accord's own errors."""
+    """The changes to one message, in order. With `errors`, `on_response` also changes Accord's own errors."""
 
     def __init__(self, steps: list[HeaderChanges | Template], *, errors: bool) -> None:
         self._steps = steps
@@ -68,6 +68,11 @@ class HeaderSteps:
         # one-second outage for a month.
         if res.backend or res._status < 400 or self._errors or "age" in headers:
             self.apply(headers, req, res)
+
+    def on_successful_response(self, req: RequestState, res: ResponseState) -> None:
+        """Change the response's headers, unless it is an error."""
+        if res._status < 400:
+            self.apply(headers_of_response(res), req, res)
 
     def apply(self, headers: Headers, req: object, res: object) -> None:
         """Change `headers`, and take the values of placeholders from `req` and `res`."""

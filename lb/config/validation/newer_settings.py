@@ -37,6 +37,8 @@ def _uses_of_level_3(tree: dict[str, Any], config: Config) -> Iterator[bool]:
         yield "stream_age_max" in upstream.model_fields_set
         if upstream.health is not None:
             yield not upstream.health.model_fields_set.isdisjoint({"protocol", "close_streams"})
+    for _, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
+        yield entry.use == "headers" and "success_only" in entry.settings
 
 
 def _uses_of_level_2(tree: dict[str, Any], config: Config) -> Iterator[bool]:
