@@ -69,3 +69,75 @@ def test_a_predicate_location_outranks_only_plain_prefixes(location, is_refused)
 def test_a_location_that_cannot_be_ranked_closes_its_server(location):
     site, _ = site_of(f"location / {{ {APP} }} {location}", BLOCKED)
     assert site["respond"]["status"] == 503
+
+
+CRAWLERS = 'if ($http_user_agent ~* "a|b") { return 403; }'
+NAMELESS = 'if ($http_user_agent = "") { return 403; }'
+AGENTS = 'map $http_user_agent $bad { default 0; "" 1; ~*a 1; ~b 1; ~c 0; }'
+OWN_HEADERS = f"location /x {{ proxy_set_header X-Prefix /x; {APP} }}"
+
+
+@pytest.mark.parametrize(
+    ("rules", "filters"),
+    [
+        (CRAWLERS + NAMELESS, [{"deny": {"user-agent": ["~(?i)a|b", ""]}}]),
+        ("if ($http_x_mode = old) { return 444; }", [{"deny": {"x-mode": "=old"}, "status": 444}]),
+        ('if ($http_referer ~ "^-?$") { return 403; }', [{"deny": {"referer": "~^-?$"}}]),
+        ("if ($bad) { return 403; }", [{"deny": {"user-agent": ["", "~(?i:a)|(?:b)"]}}]),
+        ("if ($bad = 1) { return 403; }", [{"deny": {"user-agent": ["", "~(?i:a)|(?:b)"]}}]),
+        (
+            NAMELESS.replace("403", "400 nameless") + CRAWLERS,
+            [{"deny": {"user-agent": ""}, "status": 400}, {"deny": {"user-agent": "~(?i)a|b"}}],
+        ),
+        (
+            "".join(f"if ($http_x_{n} = a) {{ return 403; }}" for n in range(9)),
+            [{"deny": {f"x-{n}": "=a" for n in range(9)}}],
+        ),
+    ],
+)
+def test_a_server_refuses_by_header_once_for_all_routes(rules, filters):
+    site, result = site_of(f"{rules} location / {{ {APP} }} {OWN_HEADERS}", AGENTS)
+    assert as_list(site["plugins"]) == [{"use": "header_filter", **each} for each in filters]
+    assert [set(each) & {"skip", "header"} for each in site["route"].values()] == [set()]
+    assert result.text.count('use = "header_filter"') == len(filters)
+    assert not result.closes_routes
+
+
+def test_a_location_refuses_by_header_only_its_own_requests():
+    site, result = site_of(f"location / {{ {APP} }} location /x {{ {CRAWLERS} {NAMELESS} {APP} }}")
+    assert "plugins" not in site
+    assert site["route"]["x"]["plugins"]["deny"] == {"user-agent": ["~(?i)a|b", ""]}
+    assert not result.closes_routes
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        "if ($http_x_key != a) { return 403; }",
+        "if ($http_x_key = a) { return 403 sorry; }",
+        "if ($http_x_key = a) { return 302 /b; }",
+        "if ($bad = 0) { return 403; }",
+        "if ($mixed) { return 403; }",
+        "location ~ [.]html$ { if ($http_x_key = a) { return 403; } }",
+    ],
+)
+def test_other_conditions_on_headers_remain_routes(rule):
+    maps = "map $http_x_key $bad { default 0; a 1; } map $http_x_key $mixed { ~^ab 0; ~^a 1; }"
+    _, result = site_of(f"{rule} location / {{ {APP} }}", maps)
+    assert "header_filter" not in result.text
+    assert "header = { x-key" in result.text or result.closes_routes
+
+
+def test_a_plain_site_that_refuses_crawlers_does_not_join_the_https_site():
+    secure = f"server {{ listen 443 ssl; server_name a.example; location / {{ {APP} }} }}"
+    _, result = site_of(f"{CRAWLERS} return 301 https://$host$request_uri;", secure)
+    assert "header_filter" in result.text
+
+
+@pytest.mark.parametrize("rows", [2, 9])
+@pytest.mark.parametrize("home", [APP, f"add_header X-Home yes; {APP}", "js_content home;"])
+def test_a_table_of_redirects_is_written_once(rows, home):
+    table = "".join(f"/old{n} /new{n};" for n in range(rows))
+    locations = f"location / {{ {home} }} {OWN_HEADERS} location /y/ {{ add_header X-Y yes; gzip on; }}"
+    _, result = site_of(f"if ($to) {{ return 301 $to; }} {locations}", f"map $uri $to {{ {table} }}")
+    assert result.text.count("/new1") == 1

@@ -120,3 +120,13 @@ def test_a_dump_is_read_as_people_save_it(text):
 def test_a_dump_without_its_first_heading_is_refused():
     with pytest.raises(NginxSyntaxError, match=r"dump\.txt:3: a file of nginx -T begins here"):
         parse_config(DUMP.partition("\n")[2], "dump.txt")
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [("# Shop\rserver { }\r", "CR alone"), ("server {\n\u00a0deny all; }", "no-break space")],
+)
+def test_damage_by_an_editor_is_named(tmp_path, text, cause):
+    (tmp_path / "a.conf").write_bytes(text.encode())
+    with pytest.raises(NginxSyntaxError, match=cause):
+        load_config(str(tmp_path / "a.conf"))

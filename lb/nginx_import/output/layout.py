@@ -197,6 +197,9 @@ def _comment(route: RouteDraft) -> str:
 
 def _shared_plugins(default: RouteDraft, others: list[RouteDraft]) -> list[Table]:
     """Return the leading plugins of the default route that suit the site. A route can skip them."""
+    if default.handling.closed_by:
+        plugins = next((each.handling.plugins for each in others if not each.handling.refuses), [])
+        return [x for x in plugins if _is_rule(x) and sum(x in each.handling.plugins for each in others) > 1]
     shared: list[Table] = []
     for plugin in default.handling.plugins:
         rivals = (
@@ -221,11 +224,30 @@ def _split_plugins(shared: list[Table], handling: Handling) -> tuple[list[int], 
                 continue
         if rest and rest[0] == plugin:
             rest.pop(0)
-        elif plugin["use"] == "compress" and plugin in rest:
+        elif plugin in rest and (plugin["use"] == "compress" or _is_next_rule(plugin, rest, handling)):
             rest.remove(plugin)
-        elif plugin["use"] != "compress" or "respond" not in handling.settings:
+        elif not _is_idle(plugin, handling):
             skipped.append(index)
     return skipped, rest
+
+
+def _is_rule(plugin: Table) -> bool:
+    """Whether a plugin answers some requests itself, as the rules of a server do before any location."""
+    return plugin["use"] in ("header_filter", "redirect_map") or (
+        plugin["use"] == "redirect" and "match" in plugin
+    )
+
+
+def _is_next_rule(plugin: Table, rest: list[Table], handling: Handling) -> bool:
+    """Whether a rule can run on the site, because only the route's headers and compression precede it."""
+    return _is_rule(plugin) and plugin == next(each for each in rest if each not in handling.decorations)
+
+
+def _is_idle(plugin: Table, handling: Handling) -> bool:
+    """Whether a plugin of the site makes no difference to a route that lacks it."""
+    if plugin["use"] == "header_filter":
+        return handling.closed_by is not None
+    return plugin["use"] == "compress" and "respond" in handling.settings
 
 
 def _for_responses(headers: Table) -> Table:

@@ -198,8 +198,8 @@ class Variables:
         is_known = literal(self.known(subject)) is not None
         for result, group in groupby(rows, key=lambda row: row.args[0]):
             patterns = list(map(row_pattern, group))
-            if len(patterns) > 1 and not is_known:  # Each separate test would double the classes of requests.
-                patterns = ["|".join(map(_as_group, patterns))]
+            if not is_known:  # Each separate test would double the classes of requests.
+                patterns = [any_of(patterns)]
             own = self.copy()
             own.forget_captures()
             if any(own._matches(table, subject, each) for each in patterns):
@@ -250,6 +250,11 @@ def _host_row_rank(row: Directive) -> tuple[int, int]:
     if row.name.startswith("~"):
         return 3, 0
     return (1 if row.name.startswith(("*", ".")) else 2 if row.name.endswith("*") else 0), -len(row.name)
+
+
+def any_of(patterns: list[str]) -> str:
+    """Return an expression that matches whatever one of several does."""
+    return patterns[0] if len(patterns) == 1 else "|".join(map(_as_group, patterns))
 
 
 def _as_group(pattern: str) -> str:

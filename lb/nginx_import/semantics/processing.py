@@ -15,6 +15,7 @@ from lb.nginx_import.semantics.conditions import (
     row_pattern,
 )
 from lb.nginx_import.semantics.directives import UnknownDirectives, advice_if_harmless, is_needless
+from lb.nginx_import.semantics.filters import HeaderRefusal, header_refusal
 from lb.nginx_import.semantics.locations import (
     PASSES,
     Location,
@@ -81,6 +82,7 @@ class Processing:
     Attributes:
         location: The `location`, or the `server` before one is chosen.
         scope: The block whose settings apply: `location`, or an `if` or `limit_except` within it.
+        filters: The `if` blocks that have refused some of the requests by a header, before all else.
         redirects: The redirects for only some of the paths, which precede `answer`.
         redirect_tables: The `return` directives that take their targets from a `map` of paths, with that map.
         if_missing: An `if` block that runs only if the requested file does not exist.
@@ -91,6 +93,7 @@ class Processing:
     location: Directive
     scope: Directive
     answer: Answer | None = None
+    filters: dict[Directive, HeaderRefusal] = field(default_factory=dict)
     redirects: list[Answer] = field(default_factory=list)
     redirect_tables: list[tuple[Directive, Directive]] = field(default_factory=list)
     changes: list[PathChange] = field(default_factory=list)
@@ -157,7 +160,7 @@ class ServerRules:
         if state.jumps >= INTERNAL_REDIRECTS_MAX:
             raise UntranslatableError(directive, "it redirects requests in a loop")
         other = Processing(state.variables.copy(), self.server, self.server, jumps=state.jumps + 1)
-        other.is_internal = True
+        other.is_internal, other.filters = True, state.filters
         if target.startswith("@"):
             if target not in self.locations.named:
                 raise UntranslatableError(directive, "the named location does not exist")
@@ -276,12 +279,37 @@ class ServerRules:
             return _Flow.CONTINUE
         if self._is_redirect_table(state, block, condition):
             return _Flow.CONTINUE if state.is_internal else self._redirect_index_pages(state)
-        if not self._holds(state, block, condition):
+        if self._is_filter(state, block, condition) or not self._holds(state, block, condition):
             return _Flow.CONTINUE
         self.context.unknown.check(block)
         if state.location is not self.server:
             state.scope = block
         return self._run(state, block)
+
+    def _is_filter(self, state: Processing, block: Directive, condition: Comparison) -> bool:
+        """Record a refusal by a header. As a route, it would double the routes of each location."""
+        if block in state.filters or state.jumps:
+            return block in state.filters
+        # Only a route's refusal also withholds a single page at its other URLs.
+        is_for_pages = state.location is not self.server and split_location(state.location)[0] not in (
+            "",
+            "^~",
+        )
+        if is_for_pages and not state.location.find("proxy_pass"):
+            return False
+        refusal = header_refusal(block, condition, state.variables)
+        if refusal is None:
+            return False
+        if refusal.action.args[1:]:
+            siblings = (each for scope in block.scopes() for each in scope.find("if") if each is not block)
+            if all(parse_condition(each).subject != condition.subject for each in siblings):
+                return False  # A route keeps the body, but can test a header only once.
+            self.report.changed(refusal.action, "header_filter responds with its own body")
+        if state.redirects or state.redirect_tables:
+            self.report.changed(block, "header_filter refuses these clients before the earlier redirects")
+        self.report.handled.add(refusal.action)
+        state.filters[block] = refusal
+        return True
 
     def _holds(self, state: Processing, block: Directive, condition: Comparison) -> bool:
         try:

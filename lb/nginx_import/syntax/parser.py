@@ -196,6 +196,13 @@ def _misuse(directive: Directive, words: list[Token], block: Directive) -> str:
         return f'{name} needs a block; add "{{"'
     if name != "server_name" and any(each.text in _RULES and each.line > directive.line for each in words):
         return 'this directive swallows the rule on a following line; add ";"'
+    return _misspelling(words)
+
+
+def _misspelling(words: list[Token]) -> str:
+    """Return how an editor or a web page has damaged a directive, or else ""."""
     if any("\ufffd" in each.text for each in words):
         return "this directive has a character that is not UTF-8; save the file as UTF-8"
+    if not words[0].text.isascii():
+        return "this directive's name has a character beyond ASCII, perhaps a no-break space; retype it"
     return ""

@@ -96,6 +96,8 @@ def read_stream(stream: BinaryIO, name: str) -> str:
         raise too_large(name)
     if b"\0" in content:
         raise NginxSyntaxError(name, 0, "this is not a text file; save it as UTF-8")
+    if b"\r" in content and b"\n" not in content:  # The first comment would hide the rest.
+        raise NginxSyntaxError(name, 0, "its lines end with CR alone; save it with LF or CRLF")
     return decode_text(content, "replace")  # Old comments often have another encoding.
 
 

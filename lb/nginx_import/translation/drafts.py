@@ -30,6 +30,7 @@ class Handling:
     settings: Table = field(default_factory=dict)
     pool: PoolDraft | None = None
     decorations: list[Table] = field(default_factory=list)  # Headers and compression.
+    filters: list[Table] = field(default_factory=list)
     redirects: list[Table] = field(default_factory=list)
     guards: list[Table] = field(default_factory=list)
     rewrites: list[Table] = field(default_factory=list)
@@ -38,7 +39,7 @@ class Handling:
 
     @property
     def plugins(self) -> list[Table]:
-        return [*self.decorations, *self.redirects, *self.guards, *self.rewrites]
+        return [*self.decorations, *self.filters, *self.redirects, *self.guards, *self.rewrites]
 
     @property
     def refuses(self) -> bool:

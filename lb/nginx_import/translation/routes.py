@@ -18,6 +18,7 @@ from lb.nginx_import.syntax.tree import Directive
 from lb.nginx_import.translation.detours import with_any_letter_case, withholding_pages
 from lb.nginx_import.translation.drafts import Handling, RouteDraft, closed_handling
 from lb.nginx_import.translation.handling import HandlingTranslator
+from lb.nginx_import.translation.header_filters import header_filters
 from lb.nginx_import.translation.variants import Variant, find_variants
 
 _PLAIN_PATH: Final = re.compile(r"(?:/(?!\.\.?(?:/|\Z))[\w.~@+-]+)*/?", re.ASCII)
@@ -148,7 +149,10 @@ class _Sections:
 
         def handle(request: RequestClass) -> Handling:
             try:
-                return self._translator.translate(self._rules.process(request, paths, location))
+                state = self._rules.process(request, paths, location)
+                return replace(
+                    self._translator.translate(state), filters=header_filters(state.filters.values())
+                )
             except UntranslatableError as error:
                 if is_splittable(error):
                     raise

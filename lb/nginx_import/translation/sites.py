@@ -115,7 +115,12 @@ def _with_https_redirect(sites: list[SiteDraft]) -> list[SiteDraft]:
         redirects = site.routes[0].handling.redirects
         is_plain = not any(each.has_tls or "trusted_proxies" in each.settings for each in site.listeners)
         takes_all = len(site.routes) == len(redirects) == 1 and "match" not in redirects[0]
-        if is_plain and takes_all and redirects[0].get("to") in targets:
+        if (
+            is_plain
+            and takes_all
+            and not site.routes[0].handling.filters
+            and redirects[0].get("to") in targets
+        ):
             secure.listeners[:0] = site.listeners
             secure.https_redirect = redirects[0]["status"]
             return [each for each in sites if each is not site]
