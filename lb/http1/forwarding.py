@@ -10,11 +10,15 @@ from collections.abc import Iterable
 from typing import Final
 
 from lb.http.client_info import ClientInfo
-from lb.http.header_policy import DROPPED_FROM_REQUEST, is_identity_header, punctuation_to_dashes
+from lb.http.header_policy import (
+    DROPPED_FROM_REQUEST,
+    MAX_FORWARDS_METHODS,
+    is_identity_header,
+    punctuation_to_dashes,
+)
 from lb.http.message import RequestFields, RequestHead, ResponseFields, ResponseHead
 from lb.http1.framing import LAST_CHUNK, BytesLike, as_bytes
 
-MAX_FORWARDS_METHODS: Final = frozenset({b"TRACE", b"OPTIONS"})  # RFC 9110 7.6.2
 # Fields for framing, routing, authentication or content metadata must precede the content (RFC 9110
 # 6.5.1).
 NOT_IN_TRAILERS: Final = DROPPED_FROM_REQUEST | frozenset(
@@ -23,7 +27,6 @@ NOT_IN_TRAILERS: Final = DROPPED_FROM_REQUEST | frozenset(
     b" if-range if-unmodified-since location max-forwards origin pragma range retry-after"
     b" set-cookie vary via www-authenticate".split()
 )
-VIA_LOOPS_MAX: Final = 4  # An instance may legitimately route to its own listener once or twice.
 _VIA_VERSIONS: Final = (b"1.1", b"1.1", b"2.0", b"3.0")  # The index is `RequestHead.minor`.
 _VIA_STARTS: Final = [b"\r\nVia: %b " % version for version in _VIA_VERSIONS]
 
@@ -110,11 +113,6 @@ def upstream_host_header(policy: str, client_host: bytes | None, authority: str)
     if policy in ("preserve", "backend"):
         return authority.encode()
     return policy.encode()
-
-
-def is_forwarding_loop(fields: RequestFields, via: bytes) -> bool:
-    """Whether Via shows that a request is in a forwarding loop (RFC 9110 7.6)."""
-    return fields.via.count(via) >= VIA_LOOPS_MAX
 
 
 def encode_response_head(

@@ -1,14 +1,13 @@
 """`lb explain` for routes that serve static files."""
 
-import asyncio
 from pathlib import Path
 
 import pytest
 
-from lb.admin.explain.explain_static import add_static_file_explanation
-from lb.http.routes.value_patterns import HeaderCookieQueryLookup
-from lb.http.work_budget import WorkBudget
-from lb.model import Files, Listener, Respond, Route, WorkerConfig
+from lb.admin.explain.disk import LocalDisk
+from lb.admin.explain.explain import DecodedSnapshot, ExplainRequest, explain_request
+from lb.admin.explain.explain_target import TargetExplainer
+from lb.model import Files, Listener, Respond, Route, Upstream, WorkerConfig
 
 pytestmark = pytest.mark.core
 
@@ -25,7 +24,7 @@ pytestmark = pytest.mark.core
         ("GET", "/s/b.css", "app", None, "b.css: no such file"),
         ("GET", "/s/.env", None, 404, "does not match allow_dotfiles"),
         ("POST", "/s/a.css", None, 405, "only for GET and HEAD"),
-        ("POST", "/s/a.css", "app", None, "the route"),
+        ("POST", "/s/a.css", "app", None, "is the most specific match"),
     ],
 )
 def test_explain_reflects_the_contents_of_the_directory(
@@ -38,22 +37,10 @@ def test_explain_reflects_the_contents_of_the_directory(
     (tmp_path / ".env").write_text("secret")
     route = Route("site", path="/s/", upstream=upstream, files=Files(str(tmp_path)))
     guard = Route("guard", path="/s/report.html", respond=Respond(403))
-    plans = WorkerConfig("a", "lb", (Listener("web", ()),), (route, guard), ())
-    plain = {
-        "route": "site",
-        "action": "forward",
-        "listener": "web",
-        "host": "a",
-        "path": path,
-        "method": method,
-        "reason": "the route",
-        "upstream": upstream,
-        "status": None,
-    }
+    plans = WorkerConfig("a", "lb", (Listener("web", ()),), (route, guard), (Upstream("app"),))
+    plain, rules, routed = explain_request(ExplainRequest(method, path), DecodedSnapshot(plans, {}, {}, 1))
 
-    explanation = asyncio.run(
-        add_static_file_explanation(plain, plans, HeaderCookieQueryLookup(b"", b"/"), WorkBudget())
-    )
+    explanation = TargetExplainer(plans, plans.routes, rules.router, LocalDisk(())).explain(plain, routed)
 
     assert explanation["status"] == status
     assert expected in explanation["reason"]

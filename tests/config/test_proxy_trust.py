@@ -117,6 +117,6 @@ def test_explain_uses_the_reported_client(tmp_path: Path, reported: str, status:
     decoded = DecodedSnapshot(config, {}, {}, 1, blocked=ClientNetworks(["192.0.2.1"]))
     request = ExplainRequest("GET", "http://a:8080/", [("CF-Connecting-IP", reported)], client="10.0.0.1")
 
-    result = explain_request(request, decoded)
+    result = explain_request(request, decoded).result
 
     assert (result["status"] if result["action"] == "refuse" else None) == status

@@ -2,10 +2,9 @@
 
 import asyncio
 import logging
-from dataclasses import replace
 from functools import partial
 from operator import itemgetter
-from typing import Final, cast
+from typing import Any, Final, cast
 
 from aiohttp import web
 
@@ -14,6 +13,7 @@ from lb.admin.api_types import request_bodies
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.auth.access import caller_name, caller_source
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
+from lb.admin.explain.disk import LocalDisk
 from lb.admin.explain.explain import (
     DecodedSnapshot,
     add_plugin_results,
@@ -26,8 +26,7 @@ from lb.admin.explain.explain import (
     to_plugin_request,
     with_current_primaries,
 )
-from lb.admin.explain.explain_rewrite import add_rewrite_explanation
-from lb.admin.explain.explain_static import add_static_file_explanation
+from lb.admin.explain.explain_target import TargetExplainer
 from lb.admin.explain.plugin_dry_run import dry_run_plugins
 from lb.admin.framework.declared_input import read_body
 from lb.admin.framework.middleware import (
@@ -42,11 +41,27 @@ from lb.admin.stats.recent_stats import RecentStats
 from lb.admin.views import confirmation_dict, require_backend_key, require_upstream, upstream_entry
 from lb.admin.writes import request_actor
 from lb.config.files.list_files import list_files
+from lb.http.decision import Routed
+from lb.http.routes.routing_rules import RoutingRules
+from lb.model import WorkerConfig
 from lb.telemetry.metrics import MetricsSnapshot
 
 log = logging.getLogger("lb.audit")
 
 WAITING_MAX: Final = 8  # Maximum number of explain requests running or queued to run plugins.
+LOOKUP_TIMEOUT_S: Final = 2.0  # For finding the file or script of an explained request.
+
+
+async def _add_target_explanation(
+    result: dict[str, Any], routed: Routed, rules: RoutingRules, config: WorkerConfig
+) -> dict[str, Any]:
+    disk = LocalDisk(config.private)
+    targets = await run_in_thread(partial(TargetExplainer, config, config.routes, rules.router, disk))
+    try:
+        async with asyncio.timeout(LOOKUP_TIMEOUT_S):
+            return await asyncio.to_thread(targets.explain, result, routed)
+    except TimeoutError:
+        return result | {"reason": f"{result['reason']}; the disk did not respond in time"}
 
 
 class ActionHandlers:
@@ -81,12 +96,12 @@ class ActionHandlers:
         decoded = await self._latest_decoded_snapshot()
         stopping = self._instance.status().stopping
         # `explain` builds a router from every route, so run it in a thread.
-        result = await run_in_thread(lambda: explain_request(query, decoded, stopping=stopping))
-        listener = next(each for each in decoded.config.listeners if each.name == result["listener"])
-        query = replace(query, received_on=listener)
-        result = await run_in_thread(partial(add_rewrite_explanation, result, query, decoded, on_disk=True))
-        result = await add_static_file_explanation(result, decoded.config, query.values(), query.budget)
-        result = await run_in_thread(partial(add_rewrite_explanation, result, query, decoded, on_disk=False))
+        result, rules, routed = await run_in_thread(
+            lambda: explain_request(query, decoded, stopping=stopping)
+        )
+        listener = rules.listeners[result["listener"]]
+        if routed is not None:
+            result = await _add_target_explanation(result, routed, rules, decoded.config)
         result |= describe_inheritance(result["route"], self._instance.config)
         if result.get("candidates"):
             upstream = result.get("failover") or result["upstream"]

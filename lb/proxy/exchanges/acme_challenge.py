@@ -7,26 +7,18 @@ treats a token as Accord's unless the backend has a response for it.
 
 from asyncio import TimerHandle
 from time import monotonic
-from typing import Final, NamedTuple
+from typing import Final
 
 from lb.balance.retry import Failure
 from lb.http.access.acme_challenges import RESPONSE_BYTES_MAX, parse_challenge_response
+from lb.http.decision import Challenge
 from lb.http.local_reply import reply_body
 from lb.http.message import ResponseHead
 from lb.http.reply import Reply
 from lb.http1.framing import BodyReader, BytesLike, as_bytes
-from lb.model import Listener
 from lb.proxy.interfaces.filters import FilterExchange, ResponseFilter
 
 BACKEND_WAIT_S_MAX: Final = 3.0  # This leaves time for Accord's response before the CA gives up.
-
-
-class Challenge(NamedTuple):
-    """A challenge that is routed on `listener`. `own_reply` has Accord's key authorization for `token`."""
-
-    listener: Listener
-    token: str
-    own_reply: Reply
 
 
 class ChallengeFilter(ResponseFilter):

@@ -81,7 +81,7 @@ def test_backend_gets_the_normal_form_of_a_path_that_passes_through_a_route() ->
             assert [each.split()[1].decode() for each in origin.requests[-3:]] == [sent] * 3
     plans = WorkerConfig("n", "v", listeners=(LISTENER,), routes=(ADMIN,), upstreams=(Upstream("app"),))
     request = ExplainRequest("GET", "http://a/admin/../x")
-    assert "normalised to /x" in explain_request(request, DecodedSnapshot(plans, {}, {}, 1))["reason"]
+    assert "normalised to /x" in explain_request(request, DecodedSnapshot(plans, {}, {}, 1)).result["reason"]
 
 
 def test_explain_reports_the_documented_status() -> None:
@@ -89,18 +89,22 @@ def test_explain_reports_the_documented_status() -> None:
     for path, status in ROUTE_SPELLINGS.items():
         explanation = explain_request(
             ExplainRequest("GET", f"http://a{path}"), DecodedSnapshot(plans, {}, {}, 1)
-        )
+        ).result
         assert explanation["status"] == int(status), path
-    explanation = explain_request(ExplainRequest("GET", "http://a/x;y"), DecodedSnapshot(plans, {}, {}, 1))
+    explanation = explain_request(
+        ExplainRequest("GET", "http://a/x;y"), DecodedSnapshot(plans, {}, {}, 1)
+    ).result
     assert explanation["action"] == "forward"
-    explanation = explain_request(ExplainRequest("GET", "http://a/Admin"), DecodedSnapshot(plans, {}, {}, 1))
+    explanation = explain_request(
+        ExplainRequest("GET", "http://a/Admin"), DecodedSnapshot(plans, {}, {}, 1)
+    ).result
     assert "protection ignores letter case" in explanation["reason"]
     (route,) = explanation["routes"]
     assert route["matches"]
     assert "protection ignores letter case" in route["reason"]
     explanation = explain_request(
         ExplainRequest("GET", "http://a/admin./x"), DecodedSnapshot(plans, {}, {}, 1)
-    )
+    ).result
     assert "a dot or space at the end of a segment" in explanation["reason"]
 
 

@@ -412,7 +412,7 @@ NOT_SHARED = {
         BACKEND_STREAMS_MAX RESETS_MAX RESPONSE_FIELDS_MAX RESPONSE_HEAD_BYTES_MAX""",
     "It applies to shared connections, which tests/http2/test_trusted_proxies.py covers.": """
         SHARED_BLOCK_MAX SHARED_EMPTY_DATA_MAX WORK_MAX""",
-    "The code that enforces it does not know the version.": "REJECTED_MAX UNIDENTIFIED_MAX VIA_LOOPS_MAX",
+    "The code that enforces it does not know the version.": "REJECTED_MAX UNIDENTIFIED_MAX",
     "Only HTTP/1.1 has chunks, a Connection header, and a limit on the requests of a connection.": """
         CHUNK_LINE_MAX CHUNK_OVERHEAD_MAX CONNECTION_OPTIONS_MAX REQUESTS_MAX""",
     "HTTP/3 has no dynamic table here, so it skips the rest of a section that is too large.": """
