@@ -5,6 +5,7 @@ from enum import StrEnum
 from typing import NamedTuple
 from urllib.parse import urljoin, urlsplit
 
+from lb.compare.headers import Headers, of_error, of_redirect
 from lb.compare.requests import Request
 from lb.support.host_port import split_host_port
 
@@ -22,11 +23,13 @@ class Failure(StrEnum):
 
 
 class ProxyAnswer(NamedTuple):
-    """A response. Only a redirect has a `location`, and only a success has a `body`."""
+    """A response. `is_denied` is true if the proxy says that it has refused the request itself."""
 
     status: int | Failure
     location: str = ""
     body: bytes = b""
+    headers: Headers = ()
+    is_denied: bool = False
 
     @property
     def is_served(self) -> bool:
@@ -54,15 +57,30 @@ class Trial(NamedTuple):
 
 
 def normalise(answer: ProxyAnswer, request: Request, trial: Trial) -> ProxyAnswer:
-    """Return the answer as it would be if both proxies listened on the default port."""
+    """
+    Return the answer as it would be if both proxies listened on the default port.
+
+    Only a success keeps its `body`, because every proxy has its own pages for redirects and errors.
+    """
+    if not (answer.is_served or answer.is_redirect):
+        return ProxyAnswer(answer.status, headers=of_error(answer.headers), is_denied=answer.is_denied)
+    kept = answer.headers
     if answer.is_redirect:
-        return ProxyAnswer(answer.status, answer.location and _absolute(answer.location, request, trial))
-    if not answer.is_served:
-        return ProxyAnswer(answer.status)  # Every proxy has its own error pages.
-    body, host = answer.body, split_host_port(request.host)[0].encode()
+        kept = of_redirect(kept, is_https=trial.scheme == "https")
+    elif not answer.body and request.method == "GET":
+        kept = tuple(each for each in kept if each[0] != "Content-Type")
+    headers = tuple((name, _without_ports(value.encode(), request, trial).decode()) for name, value in kept)
+    if answer.is_redirect:
+        location = answer.location and _absolute(answer.location, request, trial)
+        return ProxyAnswer(answer.status, location, headers=headers)
+    return ProxyAnswer(answer.status, body=_without_ports(answer.body, request, trial), headers=headers)
+
+
+def _without_ports(text: bytes, request: Request, trial: Trial) -> bytes:
+    host = split_host_port(request.host)[0].encode()
     for port in sorted(trial.ports, reverse=True):  # 80 is a prefix of 8080.
-        body = body.replace(b"%b:%d" % (host, port), host)
-    return ProxyAnswer(answer.status, body=body)
+        text = text.replace(b"%b:%d" % (host, port), host)
+    return text
 
 
 def _absolute(location: str, request: Request, trial: Trial) -> str:

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple, cast
 from urllib.parse import urlsplit
 
 from lb.compare.answers import DEFAULT_PORTS, Failure, ProxyAnswer
+from lb.compare.headers import compared_headers
 from lb.compare.requests import Request
 from lb.config.values.addresses import is_http_url
 from lb.errors import ExitCode, OperatorError
@@ -20,6 +21,7 @@ from lb.support.user_agent import USER_AGENT
 TIMEOUT_S: Final = 10.0  # For each step of a request, and for the whole body.
 BODY_BYTES_MAX: Final = 8 * 1024 * 1024  # The rest of a body is not compared.
 INTERIM_RESPONSES_MAX: Final = 10
+DENIED: Final = "error=http_request_denied"  # In Proxy-Status (RFC 9209).
 
 
 class UnreachableProxyError(OperatorError):
@@ -111,11 +113,11 @@ def _server_name(host: str) -> str:
 
 
 def _encode(request: Request) -> bytes:
-    return (
-        f"{request.method} {request.target} HTTP/1.1\r\nHost: {request.host}\r\n"
-        f"User-Agent: {USER_AGENT} (compare)\r\nAccept: */*\r\nAccept-Encoding: identity\r\n"
-        "Connection: close\r\n\r\n"
-    ).encode("ascii")
+    headers = {"user-agent": f"{USER_AGENT} (compare)", "accept": "*/*", **dict(request.headers)}
+    headers |= {"accept-encoding": "identity", "connection": "close"}
+    lines = [f"{request.method} {request.target} HTTP/1.1", f"Host: {request.host}"]
+    lines += [f"{name.title()}: {value}" for name, value in headers.items()]
+    return "\r\n".join([*lines, "", ""]).encode("ascii")
 
 
 def _receive(sock: socket.socket, method: str, stack: ExitStack) -> ProxyAnswer:
@@ -127,10 +129,13 @@ def _receive(sock: socket.socket, method: str, stack: ExitStack) -> ProxyAnswer:
         stack.callback(_close, response)
         response.begin()
         if response.status >= 200:
-            answer = ProxyAnswer(response.status, response.getheader("Location", ""))
             is_endless = response.headers.get_content_type() == "text/event-stream"
-            return (
-                answer._replace(body=_read_body(response)) if answer.is_served and not is_endless else answer
+            return ProxyAnswer(
+                response.status,
+                response.getheader("Location", ""),
+                b"" if is_endless else _read_body(response),
+                compared_headers(response.getheaders()),
+                is_denied=DENIED in response.getheader("Proxy-Status", ""),
             )
     return ProxyAnswer(Failure.INVALID)
 

@@ -1,6 +1,6 @@
 """Groups the differences of a comparison, and describes them as text and as JSON."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from os.path import commonprefix
 from typing import Final, NamedTuple
 
@@ -12,21 +12,25 @@ from lb.support.json_types import JsonDict
 EXAMPLES_MAX: Final = 5  # The requests that the text shows for each group.
 EXCERPT_BYTES: Final = 60
 CONTEXT_BYTES: Final = 20  # The part of an excerpt that precedes the first difference.
+SERVED_SHARE_MIN: Final = 0.1  # A default server for the wrong host name often still serves `/`.
+SERVED_ENOUGH: Final = 20
 HEADINGS: Final = {
     Kind.OPENED: "Refused before, served now",
+    Kind.UNPROTECTED: "Refused by a rule before, now only missing",
     Kind.UNREDIRECTED: "Redirected before, served now",
     Kind.CERTIFICATE: "Certificate trusted before, rejected now",
     Kind.BROKEN: "Served before, not now",
     Kind.STATUS: "Another status",
     Kind.REDIRECT: "Another redirect",
     Kind.CONTENT: "Other content",
-    Kind.REFUSAL: "Refused in another way",
+    Kind.HEADER: "Other headers",
     Kind.UNTESTED: "Not compared, because both proxies failed",
+    Kind.REFUSAL: "Refused in another way, which does no harm",
 }
 
 
 class Side(NamedTuple):
-    """What one proxy answered. `detail` is a redirect's target, an excerpt, or a certificate's problem."""
+    """What one proxy answered. `detail` is a redirect's target, an excerpt, headers or a TLS problem."""
 
     status: int | str
     detail: str = ""
@@ -39,18 +43,35 @@ class Finding(NamedTuple):
     request: Request
     old: Side
     new: Side
+    group: str = ""  # If neither the rule nor the directory is the likely cause.
 
 
 def to_finding(difference: Difference) -> Finding:
     """Reduce a difference to what the report shows."""
-    kind, request, old, new = difference
+    kind, request, old, new, names = difference
     at = len(commonprefix([old.body, new.body]))  # noqa: RUF071  # These are no paths.
 
     def side(answer: ProxyAnswer) -> Side:
+        if names:
+            values = dict(answer.headers)
+            lines = (f"{name}: {values[name]}" if name in values else f"no {name}" for name in names)
+            return Side(answer.status, " | ".join(lines))
         excerpt = answer.body[max(at - CONTEXT_BYTES, 0) :][:EXCERPT_BYTES].decode(errors="replace")
         return Side(answer.status, " ".join(excerpt.split()) if kind is Kind.CONTENT else answer.location)
 
-    return Finding(kind, request, side(old), side(new))
+    return Finding(kind, request, side(old), side(new), ", ".join(names))
+
+
+def coverage_problem(reached: Set[Request], pages: Set[Request]) -> str:
+    """
+    Return why a comparison proves too little, or "".
+
+    `reached` has the requests that the old proxy served, and `pages` those that it should have served.
+    """
+    served = len(reached & pages)
+    if pages and served < SERVED_ENOUGH and served <= len(pages) * SERVED_SHARE_MIN:
+        return f"the old proxy served {served} of the {len(pages)} listed or logged URLs"
+    return "" if reached else "the old proxy served none of the requests"
 
 
 class Report(NamedTuple):
@@ -58,8 +79,14 @@ class Report(NamedTuple):
 
     scheme: str
     compared: int
+    problem: str  # Why the comparison proves too little, if it does.
     findings: Sequence[Finding]
     rules: Mapping[Request, str]
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the move is not known to be correct."""
+        return bool(self.problem) or any(each.kind is not Kind.REFUSAL for each in self.findings)
 
     def to_dict(self) -> JsonDict:
         """Return the JSON output, which has every difference."""
@@ -69,6 +96,7 @@ class Report(NamedTuple):
                 "group": group,
                 "method": each.request.method,
                 "url": self._url(each.request),
+                "headers": dict(each.request.headers),
                 "old": each.old._asdict(),
                 "new": each.new._asdict(),
             }
@@ -91,8 +119,9 @@ class Report(NamedTuple):
             yield ""
 
     def _describe(self, finding: Finding) -> Iterator[str]:
-        _, request, old, new = finding
-        yield f"    {old.status} -> {new.status}  {request.method} {self._url(request)}"
+        _, request, old, new, _ = finding
+        headers = "".join(f" with {name}: {value}" for name, value in request.headers)
+        yield f"    {old.status} -> {new.status}  {request.method} {self._url(request)}{headers}"
         for name, side in (("old", old), ("new", new)):
             if side.detail:
                 yield f"      {name}: {side.detail}"
@@ -103,5 +132,6 @@ class Report(NamedTuple):
     def _grouped(self) -> dict[Kind, dict[str, list[Finding]]]:
         kinds: dict[Kind, dict[str, list[Finding]]] = {kind: {} for kind in Kind}
         for each in self.findings:
-            kinds[each.kind].setdefault(self.rules.get(each.request, each.request.area), []).append(each)
+            group = each.group or self.rules.get(each.request, each.request.area)
+            kinds[each.kind].setdefault(group, []).append(each)
         return {kind: groups for kind, groups in kinds.items() if groups}

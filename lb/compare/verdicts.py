@@ -13,12 +13,17 @@ from enum import StrEnum
 from functools import reduce
 from typing import Final, NamedTuple
 
-from lb.compare.answers import Failure, ProxyAnswer
+from lb.compare.answers import Failure, ProxyAnswer, Trial, normalise
+from lb.compare.headers import changed_names
 from lb.compare.requests import Request
 
 ROUNDS_MAX: Final = 3  # The third shows whether a page only alternates between backends.
 # If both proxies answer like this, the request has probably not reached the rule that it should test.
 UNTESTED: Final = frozenset({429, 502, 504, *Failure}) - {Failure.CLOSED}
+BY_RULE: Final = frozenset(
+    {401, 403, Failure.CLOSED}
+)  # Neither a missing file nor a bad request causes these.
+MISSING_NAME: Final = "lb-compare-missing"
 PART_BYTES: Final = 64 * 1024
 _WORD: Final = re.compile(rb"[\w%+=\x80-\xff-]+")
 
@@ -27,14 +32,16 @@ class Kind(StrEnum):
     """The kinds of difference, the most urgent first."""
 
     OPENED = "opened"
+    UNPROTECTED = "unprotected"
     UNREDIRECTED = "unredirected"
     CERTIFICATE = "certificate"
     BROKEN = "broken"
     STATUS = "status"
     REDIRECT = "redirect"
     CONTENT = "content"
-    REFUSAL = "refusal"
+    HEADER = "header"
     UNTESTED = "untested"
+    REFUSAL = "refusal"  # The only kind that a correct move has.
 
 
 class Difference(NamedTuple):
@@ -44,27 +51,94 @@ class Difference(NamedTuple):
     request: Request
     old: ProxyAnswer
     new: ProxyAnswer
+    header_names: tuple[str, ...] = ()
 
 
-def compare(request: Request, ask_both: Callable[[], tuple[ProxyAnswer, ProxyAnswer]]) -> Difference | None:
-    """Return the difference for a request, if any. `ask_both` returns the old and the new proxy's answer."""
-    old: list[ProxyAnswer] = []
-    new: list[ProxyAnswer] = []
-    for _ in range(ROUNDS_MAX):
-        before, after = ask_both()
-        old.append(before)
-        new.append(after)
-        if before.status == after.status and all(each.status in UNTESTED for each in (*old, *new)):
-            return Difference(Kind.UNTESTED, request, before, after)
-        if _unexpected(old, new) is None and set(old) & set(new):
-            return None
-    if (answer := _unexpected(old, new)) is not None:
-        return Difference(_status_kind(old, answer), request, old[0], answer)
-    answer = new[0]
-    old, new = ([each for each in side if each.status == answer.status] for side in (old, new))
-    if _is_noise([_text(each) for each in old], [_text(each) for each in new]):
-        return None
-    return Difference(Kind.REDIRECT if answer.is_redirect else Kind.CONTENT, request, old[0], answer)
+type AskBoth = Callable[[Request], tuple[ProxyAnswer, ProxyAnswer]]
+
+
+class Judge:
+    """Compares the answers of two proxies. `ask_both` returns the old and the new proxy's response."""
+
+    def __init__(self, ask_both: AskBoth, trial: Trial) -> None:
+        self.reached: set[Request] = set()  # The old proxy served or redirected these, or asked for a login.
+        self._ask_both, self._trial = ask_both, trial
+
+    def compare(self, request: Request, *, has_refusing_rule: bool = False) -> Difference | None:
+        """Return the difference for a request, if any."""
+        old: list[ProxyAnswer] = []
+        new: list[ProxyAnswer] = []
+        for _ in range(ROUNDS_MAX):
+            before, after = self._answers(request)
+            old.append(before)
+            new.append(after)
+            if before.is_served or before.is_redirect or before.status == 401:
+                self.reached.add(request)
+            if before.status == after.status and all(each.status in UNTESTED for each in (*old, *new)):
+                return Difference(Kind.UNTESTED, request, before, after)
+            if _unexpected(old, new) is None and any(_agree(one, other) for one in old for other in new):
+                is_hidden = has_refusing_rule and before.status == after.status == 404 and not after.is_denied
+                is_lost = is_hidden and self._is_only_missing_now(request)
+                return Difference(Kind.UNPROTECTED, request, before, after) if is_lost else None
+        if (answer := _unexpected(old, new)) is None:
+            return _response_difference(request, old, new)
+        kind = _status_kind(old, answer)
+        may_be_directory = kind in (Kind.OPENED, Kind.REFUSAL) and not has_refusing_rule
+        if may_be_directory and self._is_unlisted_directory(request, old[0], answer):
+            kind = Kind.REFUSAL
+        elif kind is Kind.REFUSAL and answer.status == 404 and not answer.is_denied:
+            kind = Kind.UNPROTECTED if has_refusing_rule or old[0].status in BY_RULE else kind
+        return Difference(kind, request, old[0], answer)
+
+    def _answers(self, request: Request) -> tuple[ProxyAnswer, ProxyAnswer]:
+        old, new = self._ask_both(request)
+        return normalise(old, request, self._trial), normalise(new, request, self._trial)
+
+    def _is_unlisted_directory(self, request: Request, old: ProxyAnswer, new: ProxyAnswer) -> bool:
+        """Whether the old 403 means only that an index is missing, and the new response reveals nothing."""
+        if old.status != 403 or not request.path.endswith("/"):
+            return False
+        query = request.target.removeprefix(request.path)  # A rule may depend on it.
+        within, _ = self._answers(request._replace(target=request.path + MISSING_NAME + query))
+        is_fallback = within.is_served and request.method == "GET" and within.body == new.body
+        return within.status != 403 and (new.is_refusal or is_fallback)
+
+    def _is_only_missing_now(self, request: Request) -> bool:
+        """Whether only the old proxy's 404 differs from its 404 for a URL that has no rule."""
+        control = Request(request.method, request.host, "/" + MISSING_NAME)
+        (old, new), (old_control, new_control) = self._pages(request), self._pages(control)
+        return old != old_control and new == new_control
+
+    def _pages(self, request: Request) -> list[tuple[int | Failure, bytes]]:
+        """Return each proxy's status and body, without the path that an error page may quote."""
+        path = request.path[1:].encode()
+        return [(each.status, each.body.replace(path, b"")) for each in self._ask_both(request)]
+
+
+def _agree(old: ProxyAnswer, new: ProxyAnswer) -> bool:
+    return old.status == new.status and _text(old) == _text(new) and not _changed_headers(old, new)
+
+
+def _changed_headers(old: ProxyAnswer, new: ProxyAnswer) -> set[str]:
+    return set(changed_names(old.headers, new.headers, is_error=not (old.is_served or old.is_redirect)))
+
+
+def _response_difference(
+    request: Request, old: Sequence[ProxyAnswer], new: Sequence[ProxyAnswer]
+) -> Difference | None:
+    """Compare the answers that have the new proxy's first status."""
+    status = new[0].status
+    old, new = ([each for each in side if each.status == status] for side in (old, new))
+    if not _is_noise([_text(each) for each in old], [_text(each) for each in new]):
+        return Difference(Kind.REDIRECT if new[0].is_redirect else Kind.CONTENT, request, old[0], new[0])
+
+    def only_varies(name: str) -> bool:
+        before, after = ([dict(each.headers).get(name, "").encode() for each in side] for side in (old, new))
+        return all(before + after) and _is_noise(before, after)
+
+    always = set.intersection(*(_changed_headers(one, other) for one in old for other in new))
+    names = tuple(name for name in sorted(always) if not only_varies(name))
+    return Difference(Kind.HEADER, request, old[0], new[0], names) if names else None
 
 
 def _unexpected(old: Sequence[ProxyAnswer], new: Sequence[ProxyAnswer]) -> ProxyAnswer | None:
@@ -82,7 +156,8 @@ def _status_kind(old: Sequence[ProxyAnswer], new: ProxyAnswer) -> Kind:
         return Kind.UNREDIRECTED  # The redirect may have led to a login.
     if old[0].is_served and not (new.is_served or new.is_redirect):
         return Kind.BROKEN
-    return Kind.REFUSAL if was_refused and new.is_refusal else Kind.STATUS
+    # A route that the importer has closed returns 503, also for the URLs that exist.
+    return Kind.REFUSAL if was_refused and new.is_refusal and new.status != 503 else Kind.STATUS
 
 
 def _text(answer: ProxyAnswer) -> bytes:
@@ -90,7 +165,9 @@ def _text(answer: ProxyAnswer) -> bytes:
 
 
 def _is_noise(old: Sequence[bytes], new: Sequence[bytes]) -> bool:
-    """Whether texts that are never the same on both sides differ only in words that change anyway."""
+    """Whether the texts of the two sides differ at most in words that change anyway."""
+    if set(old) & set(new):
+        return True
     if len(set(old)) < len(old) and len(set(new)) < len(new):
         return False  # Each side repeats itself, so it could also have repeated the other.
     # Counted words take many times the memory of their text, so large texts are compared in parts.

@@ -1,15 +1,23 @@
 """Which answers of two proxies count as a difference."""
 
+import re
 import tracemalloc
-from itertools import cycle
+from itertools import count, cycle
 
 import pytest
 
 from lb.compare.answers import Failure, ProxyAnswer, Trial, normalise
+from lb.compare.headers import compared_headers
+from lb.compare.report import coverage_problem
 from lb.compare.requests import Request
-from lb.compare.verdicts import Kind, compare
+from lb.compare.verdicts import Judge, Kind
 
 REQUEST = Request("GET", "shop.example", "/a/b")
+TRIAL = Trial("https", {443, 8443}, {"shop.example"})
+
+
+def compare(request, ask_both):
+    return Judge(lambda _: ask_both(), TRIAL).compare(request)
 
 
 def answer(spec: int | str) -> ProxyAnswer:
@@ -38,7 +46,12 @@ def answer(spec: int | str) -> ProxyAnswer:
         (["/login"], ["secret"], Kind.UNREDIRECTED),
         (["page"], [502, "page"], Kind.BROKEN),
         ([301], [308], Kind.STATUS),
-        ([403], [404], Kind.REFUSAL),
+        ([403], [404], Kind.UNPROTECTED),
+        ([401], [404], Kind.UNPROTECTED),
+        ([Failure.CLOSED], [404], Kind.UNPROTECTED),
+        ([404], [403], Kind.REFUSAL),
+        ([400], [404], Kind.REFUSAL),
+        ([404], [503], Kind.STATUS),
         ([502], [502], Kind.UNTESTED),
         ([Failure.TLS], [Failure.TLS], Kind.UNTESTED),
     ],
@@ -49,6 +62,99 @@ def test_verdicts(old: list[int | str], new: list[int | str], kind: Kind | None)
     found = compare(REQUEST, lambda: next(pairs))
 
     assert (found and found.kind) == kind
+
+
+MISSING, NO_SITE = ProxyAnswer(404, body=b"missing"), ProxyAnswer(404, is_denied=True)
+FORBIDDEN, PAGE = ProxyAnswer(403), answer("page")
+
+
+@pytest.mark.parametrize(
+    ("path", "has_rule", "own", "others", "kind"),
+    [
+        ("/d/", False, (FORBIDDEN, MISSING), (MISSING, MISSING), Kind.REFUSAL),
+        ("/d/", False, (FORBIDDEN, PAGE), (PAGE, PAGE), Kind.REFUSAL),
+        ("/d/", False, (FORBIDDEN, answer("index")), (PAGE, PAGE), Kind.OPENED),
+        ("/d/", False, (FORBIDDEN, MISSING), (FORBIDDEN, MISSING), Kind.UNPROTECTED),
+        ("/d/", True, (FORBIDDEN, MISSING), (MISSING, MISSING), Kind.UNPROTECTED),
+        ("/d/", True, (FORBIDDEN, PAGE), (PAGE, PAGE), Kind.OPENED),
+        ("/a", True, (answer(410), MISSING), (MISSING, MISSING), Kind.UNPROTECTED),
+        ("/a", True, (answer(Failure.CLOSED), NO_SITE), (MISSING, MISSING), Kind.REFUSAL),
+        ("/a.sql", True, (answer(404), MISSING), (MISSING, MISSING), Kind.UNPROTECTED),
+        ("/a.sql", True, (answer(404), answer(404)), (MISSING, MISSING), None),
+        ("/a.sql", True, (MISSING, MISSING), (MISSING, MISSING), None),
+    ],
+)
+def test_lost_rule_is_told_from_a_missing_page(path, has_rule, own, others, kind):
+    judge = Judge(lambda request: own if request.path == path else others, TRIAL)
+
+    found = judge.compare(REQUEST._replace(target=path), has_refusing_rule=has_rule)
+
+    assert (found and found.kind) == kind
+
+
+HTML = "Content-Type: text/html"
+
+
+@pytest.mark.parametrize(
+    ("status", "old", "new", "differs"),
+    [
+        (200, "Strict-Transport-Security: max-age=9", "", True),
+        (301, "Strict-Transport-Security: max-age=9", "", True),
+        (200, "", "X-Frame-Options: DENY", False),
+        (200, "X-Frame-Options: DENY", "x-frame-options: deny|X-Frame-Options: DENY", False),
+        (200, "X-Frame-Options: DENY", "X-Frame-Options: SAMEORIGIN", True),
+        (200, "Content-Security-Policy: 'nonce-N'", "Content-Security-Policy: 'nonce-N'", False),
+        (200, "Content-Security-Policy: 'self' 'nonce-N'", "Content-Security-Policy: 'nonce-N'", True),
+        (200, "Content-Security-Policy: 'nonce-N'", "", True),
+        (200, "", "Access-Control-Allow-Origin: *", True),
+        (200, "Content-Disposition: attachment", "", True),
+        (200, HTML, f"{HTML}; charset=utf-8", False),
+        (200, "Content-Type: application/javascript", "Content-Type: text/javascript", False),
+        (200, "Content-Type: application/octet-stream", "Content-Type: text/plain", False),
+        (200, "Content-Type: application/octet-stream", "Content-Type: image/svg+xml", True),
+        (200, "Content-Type: application/json", "Content-Type: text/plain", True),
+        (301, HTML, "", False),
+        (200, "Cache-Control: max-age=9|Cache-Control: public", "Cache-Control: public, max-age=9", False),
+        (200, "Cache-Control: public, max-age=9", "Cache-Control: max-age=9, private", False),
+        (200, "Cache-Control: max-age=9", "", True),
+        (200, "", "Cache-Control: max-age=9", True),
+        (200, f"{HTML}|Cache-Control: max-age=9", f"{HTML}|Cache-Control: no-cache", False),
+        (200, f"{HTML}|Cache-Control: no-store", f"{HTML}|Cache-Control: no-cache", True),
+        (404, "", "Cache-Control: max-age=9", True),
+        (404, f"{HTML}|Cache-Control: max-age=9", "Cache-Control: no-store", False),
+        (200, "Set-Cookie: s=N; Secure; Path=/", "Set-Cookie: s=N; secure; HttpOnly", False),
+        (200, "Set-Cookie: s=N; Secure; HttpOnly", "Set-Cookie: s=N; HttpOnly", True),
+        (200, "Vary: Accept-Encoding", "", False),
+        (200, "Vary: Origin", "Vary: Accept-Encoding", True),
+        (200, "Server: nginx|ETag: 1", "ETag: 2", False),
+    ],
+)
+def test_headers_that_protect_or_cache(status, old, new, differs):
+    nonces = count()
+
+    def respond(lines):
+        lines = re.sub(r"\bN\b", str(next(nonces)), lines)
+        headers = compared_headers(each.split(": ") for each in lines.split("|") if each)
+        return ProxyAnswer(status, body=b"page", headers=headers)
+
+    found = compare(REQUEST, lambda: (respond(old), respond(new)))
+
+    assert (found and found.kind) == (Kind.HEADER if differs else None)
+
+
+@pytest.mark.parametrize(
+    ("served", "pages", "samples_served", "is_too_little"),
+    [
+        (0, 0, 0, True),
+        (0, 0, 1, False),
+        (0, 3, 9, True),
+        (1, 10, 0, True),
+        (1, 3, 0, False),
+        (20, 500, 0, False),
+    ],
+)
+def test_old_proxy_must_serve_more_than_almost_nothing(served, pages, samples_served, is_too_little):
+    assert bool(coverage_problem(set(range(-samples_served, served)), set(range(pages)))) == is_too_little
 
 
 @pytest.mark.parametrize(("new_title", "kind"), [("cart", None), ("blog", Kind.CONTENT)])

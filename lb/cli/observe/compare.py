@@ -4,7 +4,6 @@ import ssl
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -12,14 +11,14 @@ import click
 
 from lb.cli.observe.compare_sources import REQUESTS_MAX, RequestSources
 from lb.cli.toolkit.options import output_option
-from lb.cli.toolkit.output import echo, echo_err, format_count, print_result, show_progress
+from lb.cli.toolkit.output import echo, echo_err, format_count, print_error, print_result, show_progress
 from lb.cli.toolkit.param_types import ParsedType
 from lb.compare import verdicts
-from lb.compare.answers import ProxyAnswer, Trial, normalise
+from lb.compare.answers import ProxyAnswer, Trial
 from lb.compare.client import Origin, ProxyClient, parse_origin
-from lb.compare.report import Finding, Report, Side, to_finding
+from lb.compare.report import Finding, Report, Side, coverage_problem, to_finding
 from lb.compare.requests import Request, parse_host
-from lb.errors import ExitCode, UsageError
+from lb.errors import AccordError, ExitCode, UsageError
 from lb.net.tls import client_context
 from lb.support.host_port import split_host_port
 
@@ -37,10 +36,10 @@ ORIGIN = ParsedType("url", parse_origin)
     "--log",
     metavar="FILE",
     multiple=True,
-    help="Repeat the GET and HEAD requests of this access log (common, combined or Accord's format).",
+    help="Repeat the GET and HEAD requests of this access log (common, combined or JSON format).",
 )
 @click.option(
-    "--urls", metavar="FILE", multiple=True, help="Read one path or URL from each line of this file."
+    "--urls", metavar="FILE", multiple=True, help="Read one path or URL from each line of this list or table."
 )
 @click.option(
     "--host",
@@ -70,15 +69,16 @@ def compare(old: Origin, new: Origin, rate: int, ca: str | None, **words: Any) -
 
     OLD_URL and NEW_URL are the addresses at which the two proxies listen, and nothing else is contacted. The
     command sends only GET and HEAD, without credentials, and follows no redirect. It compares the status,
-    the target of a redirect, and the content, except for words that change by themselves.
+    the target of a redirect, the headers that protect or cache, and the content, except for words that change
+    by themselves.
 
     Give at least one of --nginx, --log and --urls; FILE can be - for standard input. The requests reach your
     applications, where a logged GET can have an effect, such as unsubscribing. The exit status is 1 if
-    anything differs.
+    anything differs, other than the status of a refusal, or if the old proxy serves almost nothing.
 
     \b
     Examples:
-      lb compare http://127.0.0.1 http://127.0.0.1:8080 --nginx /etc/nginx/nginx.conf
+      lb compare http://127.0.0.1 http://127.0.0.1:8080 --nginx /etc/nginx/nginx.conf --urls pages.csv
       lb compare https://127.0.0.1 https://127.0.0.1:8443 --log access.log --host shop.example.com
     """
     if old == new:
@@ -89,11 +89,26 @@ def compare(old: Origin, new: Origin, rate: int, ca: str | None, **words: Any) -
     try:
         comparison.run()
     except KeyboardInterrupt:
-        comparison.print_report()
+        _print_report(comparison.report())
         raise
-    comparison.print_report()
-    if comparison.findings:
+    report = comparison.report()
+    _print_report(report)
+    if report.has_failed:
         click.get_current_context().exit(ExitCode.FAILURE)
+
+
+def _print_report(report: Report) -> None:
+    def print_groups() -> None:
+        for line in report.lines():
+            echo(line)
+
+    differences = format_count(len(report.findings), "difference")
+    summary = f"{differences} in {format_count(report.compared, 'request')}"
+    summary += ", and none does harm" if report.findings and not report.has_failed else ""
+    print_result(report.to_dict(), print_groups, summary)
+    if report.problem:
+        hint = "check OLD_URL and --host, and give real URLs with --log or --urls"
+        print_error(AccordError(f"{report.problem}, so the comparison proves too little", hint))
 
 
 def _read_sources(old: Origin, words: dict[str, Any]) -> RequestSources:
@@ -128,11 +143,11 @@ class _Comparison:
     def __init__(self, old: ProxyClient, new: ProxyClient, sources: RequestSources) -> None:
         self.findings: list[Finding] = []
         self._old, self._new, self._sources = old, new, sources
-        self._compared = 0
-        self._served = 0  # The answers of the old proxy that were a success or a redirect.
+        self._compared: set[Request] = set()
         self._hosts = list(dict.fromkeys(each.host for each in sources.requests))
         names = {split_host_port(each)[0] for each in self._hosts}
-        self._trial = Trial(old.origin.scheme, {old.origin.port, new.origin.port}, names)
+        trial = Trial(old.origin.scheme, {old.origin.port, new.origin.port}, names)
+        self._judge = verdicts.Judge(self._ask_both, trial)
 
     def run(self) -> None:
         """Compare the certificates and the requests."""
@@ -142,24 +157,16 @@ class _Comparison:
         echo_err(f"comparing {format_count(len(requests), 'request')}")
         self._compare_certificates()
         for request in self._with_progress(requests):
-            if difference := verdicts.compare(request, partial(self._ask_both, request)):
+            if difference := self._judge.compare(request, has_refusing_rule=request in self._sources.refused):
                 self.findings.append(to_finding(difference))
-            self._compared += 1
+            self._compared.add(request)
 
-    def print_report(self) -> None:
-        """Print what has been found so far."""
-        report = Report(self._trial.scheme, self._compared, self.findings, self._sources.rules)
-        if not self._served:
-            echo_err("warning: the old proxy served none of the requests; check OLD_URL and the host names")
-
-        def print_groups() -> None:
-            for line in report.lines():
-                echo(line)
-
-        summary = (
-            f"{format_count(len(self.findings), 'difference')} in {format_count(self._compared, 'request')}"
+    def report(self) -> Report:
+        """Return what has been found so far."""
+        problem = coverage_problem(self._judge.reached, self._sources.pages & self._compared)
+        return Report(
+            self._old.origin.scheme, len(self._compared), problem, self.findings, self._sources.rules
         )
-        print_result(report.to_dict(), print_groups, summary)
 
     def _compare_certificates(self) -> None:
         untrusted = 0
@@ -178,9 +185,7 @@ class _Comparison:
             )
 
     def _ask_both(self, request: Request) -> tuple[ProxyAnswer, ProxyAnswer]:
-        old, new = (normalise(each.ask(request), request, self._trial) for each in (self._old, self._new))
-        self._served += old.is_served or old.is_redirect
-        return old, new
+        return self._old.ask(request), self._new.ask(request)
 
     def _with_progress(self, requests: Sequence[Request]) -> Iterator[Request]:
         is_terminal, shown_at = sys.stderr.isatty(), time.monotonic()

@@ -1,6 +1,6 @@
 """Reads the files from which `lb compare` takes its requests."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from functools import partial
 from typing import Final
 
@@ -8,17 +8,11 @@ import click
 
 from lb.cli.toolkit.output import format_count
 from lb.compare.client import Origin
-from lb.compare.requests import (
-    SAFE_METHODS,
-    Request,
-    make_request,
-    most_varied,
-    parse_host,
-    parse_list_line,
-    parse_log_line,
-)
+from lb.compare.logs import choose, parse_log_line
+from lb.compare.requests import SAFE_METHODS, Request, make_request, parse_host
+from lb.compare.url_lists import UrlListError, parse_url_list
 from lb.errors import UsageError
-from lb.nginx_import.samples import sample_urls
+from lb.nginx_import.samples import SampleUrl, sample_urls
 from lb.nginx_import.syntax.parser import load_config
 from lb.support.host_port import join_host_port
 from lb.support.text_files import ENCODING, NOT_UTF8
@@ -26,6 +20,8 @@ from lb.support.text_files import ENCODING, NOT_UTF8
 REQUESTS_MAX: Final = 100_000  # The distinct requests that are read from one file.
 LINE_LENGTH_MAX: Final = 64 * 1024
 TARGET_LENGTH_MAX: Final = 8 * 1024  # nginx's default limit. Longer targets in a log are skipped.
+_BROWSER_HEADERS: Final = frozenset({"accept", "accept-language", "origin", "referer", "user-agent"})
+_FRAMING_HEADERS: Final = frozenset({"content-length", "expect", "transfer-encoding"})
 
 
 class RequestSources:
@@ -34,6 +30,8 @@ class RequestSources:
     def __init__(self, old: Origin, hosts: Sequence[str]) -> None:
         self.requests: dict[Request, None] = {}
         self.rules: dict[Request, str] = {}
+        self.refused: set[Request] = set()  # A rule of nginx refuses these.
+        self.pages: set[Request] = set()  # These are real URLs, which the old proxy should serve.
         self.notes: list[str] = []
         self._old = old
         self._hosts = hosts
@@ -50,46 +48,54 @@ class RequestSources:
             )
         if others := sorted({f"{each.port} ({each.scheme})" for each in set(samples) - set(usable)}):
             self.notes.append(f"{path} also listens on port {', '.join(others)}; compare that separately")
-        for each in usable:
-            if each.method not in SAFE_METHODS:
-                continue
+        # A missing index can also cause a directory's 403, so a sample within it tests the rule better.
+        parents = {
+            (each.source, each.path.rpartition("/")[0] + "/") for each in usable if each.path[-1] != "/"
+        }
+        for each in filter(_is_harmless, usable):
             try:
-                request = make_request(each.method, each.target, each.host)
+                request = make_request(each.method, each.target, each.host)._replace(headers=each.headers)
             except ValueError as error:
                 self.notes.append(f"{each.source} is skipped: {error}")
-            else:
-                self.requests[request] = None
-                self.rules.setdefault(request, each.source)
+                continue
+            self.requests[request] = None
+            self.rules.setdefault(request, each.source)
+            if each.is_refused and (each.source, each.path) not in parents:
+                self.refused.add(request)
 
     def add_list(self, path: str) -> None:
         """Add every URL of a list."""
         found: dict[Request, None] = {}
-        for number, line in enumerate(_read_lines(path), 1):
-            try:
-                request = parse_list_line(line)
-            except ValueError as error:
-                hint = "write one path or URL on each line; for an access log, use --log"
-                raise UsageError(f"{path}:{number} is not a URL: {error}", hint) from None
-            if request is not None:
-                found[request] = None
-            if len(found) > REQUESTS_MAX:
-                raise UsageError(f"{path} has more than {REQUESTS_MAX} URLs", "divide the list")
-        self._add(path, list(found), "write one path or URL on each line")
+        last_heading = 0
+        try:
+            for line, request in parse_url_list(_read_lines(path)):
+                if request is None:
+                    last_heading = line
+                else:
+                    found[request] = None
+                if len(found) > REQUESTS_MAX:
+                    raise UsageError(f"{path} has more than {REQUESTS_MAX} URLs", "divide the list")
+        except UrlListError as error:
+            raise UsageError(f"{path}:{error.line}: {error}", error.hint) from None
+        if last_heading:
+            self.notes.append(f"{path}: skipped the heading, which ends at line {last_heading}")
+        hint = "start each URL with /, http:// or https://; for an access log, use --log"
+        self._add(path, list(found), found.keys(), hint)
 
     def add_log(self, path: str, count: int) -> None:
         """Add up to `count` of a log's GET and HEAD requests."""
-        found: dict[Request, None] = {}
+        found: dict[Request, bool] = {}  # Whether each request has always failed.
         skipped = 0
         for line in filter(str.strip, _read_lines(path)):
-            request = parse_log_line(line)
+            entry = parse_log_line(line)
             if (
-                request is None
-                or request.method not in SAFE_METHODS
-                or len(request.target) > TARGET_LENGTH_MAX
+                entry is None
+                or entry.request.method not in SAFE_METHODS
+                or len(entry.request.target) > TARGET_LENGTH_MAX
             ):
                 skipped += 1
                 continue
-            found[request] = None
+            found[entry.request] = entry.has_failed and found.get(entry.request, True)
             if len(found) == REQUESTS_MAX:
                 self.notes.append(f"{path} is read only up to its first {REQUESTS_MAX} distinct requests")
                 break
@@ -99,10 +105,15 @@ class RequestSources:
             )
         if len(found) > count:
             self.notes.append(f"{path}: using {count} of {len(found)} requests; for more, raise --log-max")
-        hint = "use a log in the common, combined or JSON format; for a list of URLs, use --urls"
-        self._add(path, most_varied(list(found), count), hint)
+        served = [each for each, has_failed in found.items() if not has_failed]
+        failed = [each for each, has_failed in found.items() if has_failed]
+        hint = (
+            "use the common or combined format, or JSON with the keys method and uri;"
+            " for a list of URLs, use --urls"
+        )
+        self._add(path, choose(served, failed, count), set(served), hint)
 
-    def _add(self, path: str, requests: Sequence[Request], hint: str) -> None:
+    def _add(self, path: str, requests: Sequence[Request], pages: Container[Request], hint: str) -> None:
         if not requests:
             raise UsageError(f"{path} has no GET or HEAD request to compare", hint)
         hosts = self._hosts or [parse_host(join_host_port(self._old.host, 80))]
@@ -111,9 +122,16 @@ class RequestSources:
                 f"{path} lacks host names, so requests ask for {hosts[0]}; to change that, use --host"
             )
         for each in requests:
-            self.requests.update(
-                (each._replace(host=host), None) for host in ([each.host] if each.host else hosts)
-            )
+            named = [each._replace(host=host) for host in ([each.host] if each.host else hosts)]
+            self.requests.update(dict.fromkeys(named))
+            self.pages.update(named if each in pages else ())
+
+
+def _is_harmless(sample: SampleUrl) -> bool:
+    """Whether a sample changes nothing, and has no header that may be a password from the config."""
+    names = {name for name, _ in sample.headers}
+    may_send = names <= _BROWSER_HEADERS or (sample.is_refused and names.isdisjoint(_FRAMING_HEADERS))
+    return sample.method in SAFE_METHODS and may_send
 
 
 def _read_lines(path: str) -> Iterator[str]:

@@ -3,7 +3,8 @@
 import socket
 import threading
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,6 +21,8 @@ from lb.compare.client import Origin, ProxyClient
 from lb.compare.requests import Request
 from lb.errors import ExitCode
 from lb.net.tls import client_context
+from lb.nginx_import.importer import import_config
+from lb.nginx_import.syntax.parser import parse_config
 
 NGINX = """
 daemon off; master_process off; pid {directory}/pid; error_log stderr;
@@ -139,6 +142,120 @@ def test_logs_and_lists_repeat_only_safe_requests(pair: Pair, tmp_path: Path) ->
         assert lb(ours, *pair.http, *words).status == ExitCode.USAGE
     closed = f"http://127.0.0.1:{free_ports(1)[0]}"
     assert lb(ours, *pair.http[:-1], closed, *sources).status == ExitCode.UNREACHABLE
+
+
+SITE = r"""
+daemon off; master_process off; pid TOP/pid; error_log stderr;
+events {}
+http {
+  TEMPORARY
+  access_log TOP/nginx.log;
+  types { text/html html; text/css css; application/javascript js; }
+  server {
+    listen 127.0.0.1:PORT default_server;
+    return 301 https://$host$request_uri;
+  }
+  server {
+    listen 127.0.0.1:OTHER;
+    server_name blog.example;
+    return 204;
+  }
+  server {
+    listen 127.0.0.1:PORT;
+    server_name shop.example;
+    root TOP/files;
+    add_header X-Frame-Options DENY;
+    if ($http_user_agent ~* scraper) { return 403; }
+    location / { proxy_pass http://BACKEND; }
+    location /static/ { expires 7d; }
+    location /private/ { deny all; }
+    location ~ \.sql$ { deny all; }
+    location = /.env { return 404; }
+  }
+}
+"""
+# What each edit of the imported file loses, and the kind and a part of the URL that must be reported.
+MISTAKES = {
+    "location ~ \\.sql$ { deny all; }": ("unprotected", ".sql"),
+    "location /private/ { deny all; }": ("unprotected", "/private/"),
+    "location = /.env { return 404; }": ("unprotected", "/.env"),
+    "if ($http_user_agent ~* scraper) { return 403; }": ("unprotected", "/sample"),
+    "add_header X-Frame-Options DENY;": ("header", "/cart"),
+    "expires 7d;": ("header", "/static/a.js"),
+    "return 301 https://$host$request_uri;": ("status", "//blog.example/"),
+}
+
+
+class Shop(BaseHTTPRequestHandler):
+    def do_GET(self):
+        is_page = self.path in ("/", "/cart")
+        body = f"{'the page' if is_page else 'there is no page'} {self.path}".encode()
+        self.send_response(200 if is_page else 404)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_):
+        pass
+
+
+def test_import_passes_until_it_loses_a_rule(daemon: Make, tmp_path: Path) -> None:
+    old, new, old_other, new_other = free_ports(4)
+    (tmp_path / "files/static").mkdir(parents=True)
+    (tmp_path / "files/static/a.js").write_text("script")
+    temporary = " ".join(f"{kind}_temp_path {tmp_path}/{kind};" for kind in TEMPORARY)
+    config, log = tmp_path / "nginx.conf", tmp_path / "nginx.log"
+    command = (
+        "compare",
+        f"http://127.0.0.1:{old}",
+        f"http://127.0.0.1:{new}",
+        "--rate",
+        "1000",
+        "-o",
+        "json",
+    )
+    command += ("--nginx", str(config), "--log", str(tmp_path / "pages.log"))
+
+    def site(port, other):
+        text = SITE.replace("TEMPORARY", temporary).replace("TOP", str(tmp_path))
+        text = text.replace("BACKEND", f"127.0.0.1:{shop.server_port}")
+        return text.replace("PORT", str(port)).replace("OTHER", str(other))
+
+    def imported(lost=""):
+        return import_config(parse_config(site(new, new_other).replace(lost, ""), str(config))).text
+
+    with ExitStack() as stack:
+        shop = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Shop))
+        threading.Thread(target=shop.serve_forever).start()
+        stack.callback(shop.shutdown)
+        config.write_text(site(old, old_other))
+        nginx = Server([program("nginx"), "-c", str(config), "-p", str(tmp_path)], old, tmp_path)
+        stack.callback(nginx.kill)
+        nginx.start()
+        for path in ("/cart", "/static/a.js"):
+            ask(old, path, fields={"Host": "shop.example"})
+        until(lambda: "a.js" in log.read_text(), "the log")
+        (tmp_path / "pages.log").write_text(log.read_text())
+        ours = daemon(imported(), workers=1).start()
+
+        correct = lb(ours, *command, "--host", "shop.example")
+        assert correct.status == 0, correct.out
+        assert [(each["kind"], each["url"]) for each in correct.json()["differences"]] == [
+            ("refusal", "http://shop.example/static/")
+        ]
+
+        (tmp_path / "urls").write_text("/wrong\n/urls\n")
+        wrong = lb(ours, *command[:5], "--urls", str(tmp_path / "urls"), "--host", "shop.example")
+        assert (wrong.status, wrong.out) == (ExitCode.FAILURE, "")
+        assert "served 0 of the 2" in wrong.err
+
+        for lost, (kind, url) in MISTAKES.items():
+            ours.write(imported(lost))
+            assert lb(ours, "reload").status == 0
+            done = lb(ours, *command, "--host", "shop.example")
+            found = [each["url"] for each in done.json()["differences"] if each["kind"] == kind]
+            assert done.status == ExitCode.FAILURE, lost
+            assert any(url in each for each in found), (lost, done.out)
 
 
 def test_early_hints_are_not_taken_for_the_response() -> None:
