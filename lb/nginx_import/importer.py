@@ -4,14 +4,9 @@ from typing import NamedTuple
 
 from lb.nginx_import.output.remedies import settle
 from lb.nginx_import.output.toml_text import block_lines, report_lines
-from lb.nginx_import.semantics.directives import (
-    advice_if_harmless,
-    is_needless,
-    is_translated,
-    reason_for_unknown,
-)
-from lb.nginx_import.semantics.report import ImportReport, Remark, Severity
-from lb.nginx_import.syntax.tree import Directive, NginxConfig, NginxSyntaxError
+from lb.nginx_import.output.unused import list_unused
+from lb.nginx_import.semantics.report import Remark, Severity
+from lb.nginx_import.syntax.tree import NginxConfig, NginxSyntaxError
 from lb.nginx_import.translation.sites import translate_config
 
 
@@ -37,7 +32,7 @@ def import_config(config: NginxConfig) -> ImportResult:
             report.closed(error.directive, error.reason)
     for include in config.assumed_includes:
         report.changed(include, "the file is missing here, so its usual content is assumed")
-    _list_the_rest(config.root, report)
+    list_unused(config.root, draft)
     lines = [*report_lines(report.remarks), *(line for block in blocks for line in block_lines(block))]
     return ImportResult("\n".join(lines).strip() + "\n", report.remarks)
 
@@ -53,17 +48,3 @@ def _require_servers(config: NginxConfig) -> None:
     raise NginxSyntaxError(
         config.root.file, 0, "there is no server block; import the file that includes this one"
     )
-
-
-def _list_the_rest(root: Directive, report: ImportReport) -> None:
-    for directive in root.walk():
-        if directive in report.handled or is_needless(directive):
-            continue
-        if directive.name == "return" and directive.parent and directive.parent.name == "server":
-            continue  # As in certbot's servers, it is for the unknown host names, which Accord refuses.
-        if advice := advice_if_harmless(directive.name):
-            report.lost(directive, advice)
-        elif is_translated(directive.name) or (directive.parent and directive.parent.name == "upstream"):
-            report.lost(directive, "no translated request reaches it")
-        else:
-            report.lost(directive, reason_for_unknown(directive))

@@ -87,7 +87,7 @@ def test_an_alias_needs_no_expression():
         "if ($arg_q ~ %3C) { return 403; }",
         "if (-f /srv/maintenance) { return 503; }",
         "set $deny 0; if ($args ~ x) { set $deny 1; } if ($deny) { return 403; }",
-        "auth_request /unknown;",
+        "auth_request /$host;",
         "auth_basic staff;",
         "allow office.example; deny all;",
         "try_files $uri =404;",

@@ -141,3 +141,25 @@ def test_a_table_of_redirects_is_written_once(rows, home):
     locations = f"location / {{ {home} }} {OWN_HEADERS} location /y/ {{ add_header X-Y yes; gzip on; }}"
     _, result = site_of(f"if ($to) {{ return 301 $to; }} {locations}", f"map $uri $to {{ {table} }}")
     assert result.text.count("/new1") == 1
+
+
+@pytest.mark.parametrize(
+    ("location", "uri", "path"),
+    [
+        ("/api", "", "/api/session"),
+        ("/api/", "/v1/", "/v1/session"),
+        ("= /api/session", "/check", "/check"),
+        ("~ ^/api", "", "/api/session"),
+    ],
+)
+def test_the_path_of_an_auth_request_finds_its_location_like_any_other(location, uri, path):
+    check = f"location {location} {{ proxy_pass http://127.0.0.1:8001{uri}; }}"
+    site, result = site_of(f"{check} location /videos {{ auth_request /api/session; {APP} }}")
+    assert [x["path"] for x in as_list(site["route"]["videos"]["plugins"]) if "path" in x] == [path]
+    assert not result.closes_routes
+
+
+def test_an_auth_request_that_the_server_rewrites_is_closed():
+    locations = f"location / {{ {APP} }} location /videos {{ auth_request /session; {APP} }}"
+    site, _ = site_of(f"rewrite ^/session$ /check; {locations}")
+    assert site["route"]["videos"]["respond"]["status"] == 503

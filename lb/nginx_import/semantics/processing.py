@@ -140,6 +140,7 @@ class ServerRules:
 
     def start(self, request: RequestClass, paths: PathSet) -> Processing:
         """Run the directives of the server itself."""
+        self.report.reached.add(self.server)
         self.context.unknown.check(self.server)
         variables = Variables(request, paths, self.context.maps)
         name = next(iter(written_names(self.server)), "").lower().removeprefix(".")
@@ -173,6 +174,17 @@ class ServerRules:
             self._enter(other, self._choose(other))
         return other
 
+    def location_of_subrequest(self, state: Processing, path: str) -> Directive | None:
+        """Return the block that gets a subrequest for a fixed path, or None if a rule may divert it."""
+        location = self.locations.find_path(path) if re.fullmatch("/[^$?]*", path) else None
+        if location is None or location.problem or location.adds_slash:
+            return None
+        other = self.start(state.variables.request, PathSet(PathKind.EXACT, path))
+        if other.answer or other.changes or self.locations.predicates_before(location):
+            return None
+        self.report.reached.update(location.block.scopes())
+        return location.block
+
     def _choose(self, state: Processing, by_path: Location | None = None) -> Location:
         location = by_path or self.locations.find(state.variables.paths)
         if location is None:
@@ -186,6 +198,7 @@ class ServerRules:
     def _enter(self, state: Processing, location: Location) -> None:
         block = state.location = state.scope = location.block
         state.needs_location = False
+        self.report.reached.update(block.scopes())
         if location.problem:
             raise UntranslatableError(block, location.problem)
         if self.report.take(block, "internal") and not state.is_internal:
@@ -275,6 +288,7 @@ class ServerRules:
             if state.if_missing is not None and state.if_missing.parent is not self.server:
                 raise UntranslatableError(block, "a second condition on a file has no translation")
             self.context.unknown.check(block)
+            self.report.reached.add(block)
             state.if_missing = block
             return _Flow.CONTINUE
         if self._is_redirect_table(state, block, condition):
@@ -282,6 +296,7 @@ class ServerRules:
         if self._is_filter(state, block, condition) or not self._holds(state, block, condition):
             return _Flow.CONTINUE
         self.context.unknown.check(block)
+        self.report.reached.add(block)
         if state.location is not self.server:
             state.scope = block
         return self._run(state, block)

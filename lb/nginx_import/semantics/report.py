@@ -32,10 +32,11 @@ class Remark(NamedTuple):
 
 
 class ImportReport:
-    """The remarks of one import, and the directives that it has dealt with."""
+    """The remarks of one import, the directives that it has dealt with, and the blocks that it reaches."""
 
     def __init__(self) -> None:
         self.handled: set[Directive] = set()
+        self.reached: set[Directive] = set()
         self._remarks: dict[Remark, None] = {}
 
     @property
@@ -65,6 +66,11 @@ class ImportReport:
     def changed(self, directive: Directive, reason: str) -> None:
         """Record that a directive has a slightly different effect."""
         self._add(Remark(Severity.CHANGED, directive, reason))
+
+    def withdraw(self, directives: set[Directive]) -> None:
+        """Remove the remarks about some directives, except for those that say why something is closed."""
+        kept = (x for x in self._remarks if x.severity is Severity.CLOSED or x.directive not in directives)
+        self._remarks = dict.fromkeys(kept)
 
     def _add(self, remark: Remark) -> None:
         self._remarks[remark] = None

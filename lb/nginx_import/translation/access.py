@@ -140,17 +140,14 @@ def _forward_auth(rules: ServerRules, state: Processing) -> list[Table]:
     if path == "off":
         return []
     directive = state.scope.inherited("auth_request")[-1]
-    location = rules.locations.exact.get(path) or next(
-        (each for each in rules.locations.ranked if each.paths.text == path), None
-    )
-    block = location.block if location else None
+    block = rules.location_of_subrequest(state, path)
     target = (
         block.first("proxy_pass")
         if block and not block.find("if", "rewrite", "return", "try_files")
         else None
     )
-    if block is None or target is None or "$" in path or split_location(block)[0].startswith("~"):
-        raise UntranslatableError(directive, "its path needs a location of its own, with only proxy_pass")
+    if block is None or target is None:
+        raise UntranslatableError(directive, "its path needs a location with proxy_pass and no rewrite rules")
     rules.context.unknown.check(block, tolerated=("proxy_pass_request_body",))
     variables = state.variables.copy()
     for each in block.find("set"):
@@ -162,11 +159,13 @@ def _forward_auth(rules: ServerRules, state: Processing) -> list[Table]:
     rules.report.changed(
         directive, "the service gets only the usual headers, and its refusal reaches the client"
     )
+    # A URI in proxy_pass replaces the location's prefix or, with a variable, the whole path.
+    rest = "" if "$" in target.args[0] else path.removeprefix(split_location(block)[1])
     return [
         {
             "use": "forward_auth",
             "upstream": translate_pool(url[1], rules.context.upstreams.get(url[1].lower()), rules.report),
-            "path": url[2] or path,
+            "path": url[2] + rest if url[2] else path,
             **_check_headers(rules, block, url[1]),
             "backend_headers": identity_headers(state, rules.report),
         }
