@@ -7,22 +7,13 @@ reads the config file while this process imports the rest of the controller.
 
 import gc
 import sys
-from contextlib import suppress
-from importlib import metadata
 
 from lb.control.parsing import parser_process
 from lb.ipc import child_runtime
-from lb.support.lazy_import import defer_package_init
 from lb.support.linux import limit_malloc_arenas
 from lb.telemetry import daemon_log
 
 SWITCH_INTERVAL_S = 0.0005  # Python's default is 0.005.
-
-
-def defer_http_client() -> None:
-    """Keep aiohttp's client out of memory until it is used. It takes 4 MiB, partly for the system's CAs."""
-    with suppress(metadata.PackageNotFoundError):  # Without its metadata, aiohttp is imported as a whole.
-        defer_package_init("aiohttp", metadata.version("aiohttp"))
 
 
 def main() -> int:
@@ -33,7 +24,6 @@ def main() -> int:
     parser = parser_process.fork_parser()
     parser_process.send_parse_request(parser.stdin, parser_process.ParseRequest(args.config, at_start=True))
     gc.disable()  # Imports create no garbage, and collections would take a sixth of the time.
-    defer_http_client()
     # Imported after the fork, so that the parser starts sooner and stays small.
     from lb.control.lifecycle import run_controller_with_restarts  # noqa: PLC0415
 

@@ -155,18 +155,6 @@ def test_config_hash_ignores_per_instance_settings(admin_api: AdminHarness) -> N
     assert named(text) != named(text.replace("9001", "9101"))
 
 
-def test_config_hash_counts_only_listed_proxies(tmp_path: Path) -> None:
-    """The previous release has one hash for both ways to list none, and its members compare theirs."""
-
-    def hashed(line: str, port: int = 1) -> str:
-        path = tmp_path / "lb.toml"
-        path.write_text(f'[listener.web]\naddress = ":{port}"\n{line}\n[upstream.a]\nbackends = []\n')
-        return config_hash(load(str(path), {}).config)
-
-    assert hashed("") == hashed("trusted_proxies = []", port=2)
-    assert hashed("") != hashed('trusted_proxies = "10.0.0.0/8"')
-
-
 @pytest.mark.parametrize(("version", "is_alarm"), [("1.0.0", True), ("1.0.1", False)])
 def test_config_hashes_are_compared_only_within_a_version(version: str, is_alarm: bool) -> None:
     members = (

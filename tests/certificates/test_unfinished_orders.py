@@ -31,7 +31,7 @@ def second_attempt(faulty_ca: FaultyCa, monkeypatch: pytest.MonkeyPatch) -> msg.
     """Let a first attempt time out after its finalisation, and return the request that follows it."""
     monkeypatch.setattr(RetryingAcmeHttpClient, "delays", (0.0,))
     set_status(faulty_ca, "processing")
-    request, events = replace(order_request(faulty_ca), reports_unfinished=True), list[msg.Progress]()
+    request, events = order_request(faulty_ca), list[msg.Progress]()
     with monkeypatch.context() as patched:
         patched.setattr(order.AcmeClient, "poll_finalization", time_out)
         assert run_order(request, events.append).cause == "transient"

@@ -48,9 +48,9 @@ class ReloadBaseline(TypedDict):
 
     version: Annotated[str, "The instance's version of Accord."]
     state: Annotated[JsonDict, "It is internal, and may change in any version."]
-    code: NotRequired[Annotated[dict[str, str], "A digest of the code of each plugin in use, by name."]]
-    error_pages: NotRequired[Annotated[dict[str, str], "A digest of each error page, by file name."]]
-    redirect_files: NotRequired[Annotated[dict[str, str], "A digest of each redirect table's file."]]
+    code: Annotated[dict[str, str], "A digest of the code of each plugin in use, by name."]
+    error_pages: Annotated[dict[str, str], "A digest of each error page, by file name."]
+    redirect_files: Annotated[dict[str, str], "A digest of each redirect table's file."]
 
 
 class ActiveConfig(ConfigSource):

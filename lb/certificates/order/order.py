@@ -403,7 +403,7 @@ def _place_order(
     key = key_to_pem(generate_key())
     placed = ca.new_order(make_csr(key, [request.name]), request.profile)
     net.patience_s = ORDER_LIMIT_WAIT_MAX_S
-    unfinished = msg.Unfinished(placed.uri, key.decode()) if request.reports_unfinished else None
+    unfinished = msg.Unfinished(placed.uri, key.decode())
     try:
         with ExitStack() as records:
             for challenge in _pending_challenges(placed, challenges.DNS01 if dns else challenges.HTTP01):
@@ -414,10 +414,10 @@ def _place_order(
                     ca.answer_challenge(challenge, challenge.response(signer))
                 time.sleep(FIRST_POLL_S)
             until = datetime.now() + timedelta(seconds=ORDER_TIMEOUT_S)
-            if unfinished and not dns:  # Workers answer HTTP-01 at any time, but a DNS record is removed.
+            if not dns:  # Workers answer HTTP-01 at any time, but a DNS record is removed.
                 report(unfinished)
             placed = ca.poll_authorizations(placed, until)
-        if unfinished and dns:
+        if dns:
             report(unfinished)
         net.delays = FINALIZE_DELAYS_S
         with _ignore_order_state_errors(net):

@@ -51,8 +51,6 @@ class OrderRequest(Message):
     cached_records: tuple[str, ...] = ()  # Challenge records that the CA may have in its cache.
     former_account_key: str = ""  # The key that may still own the account; see `MoveAccount`.
     unfinished: Unfinished | None = None  # An earlier attempt's order, to ask about first.
-    # After an installation, the controller can be of an older version that rejects `Unfinished`.
-    reports_unfinished: bool = False
 
 
 class MoveAccount(Message):

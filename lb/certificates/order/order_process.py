@@ -114,7 +114,6 @@ class OrderProcess:
             request,
             former_account_key=former.pem if former else "",
             unfinished=self.unfinished.find(request, monotonic()),
-            reports_unfinished=True,
         )
         result = await self._run_on_connection(request, on_record)
         is_transient = isinstance(result, msg.OrderFailed) and result.cause == "transient"

@@ -128,14 +128,11 @@ def _predict_reload(
     """Return the command's result and its exit status."""
     given, environ = get_option("config"), _instance_environment(active)
     path = given or active["files"][0]
-    code = active["baseline"].get("code", {}) if "baseline" in active else {}
+    code = active["baseline"]["code"]
     file = load_partially(path, environ, active["config"], active["files"], code, is_strict=not given)
     baseline = _read_baseline(active)
     running = _from_dump(active["config"], baseline.inheriting_routes if baseline else ())
-    dump = (
-        file.dump if "code" in active.get("baseline", ()) else _with_empty_lists(file.dump, active["config"])
-    )
-    wanted = _from_dump(dump, inheriting_routes(file.config))
+    wanted = _from_dump(file.dump, inheriting_routes(file.config))
     changes = compare(running, wanted)
     changes.changed.extend(_describe_edited_files(file, active))
     preview = Preview([], [], {}, {})
@@ -180,26 +177,14 @@ def _predict_reload(
     return data, status
 
 
-def _with_empty_lists(dump: Any, running: Any) -> Any:
-    """Adapt a dump to that of the previous release, which shows a list that is not set as an empty one."""
-    if not (isinstance(dump, dict) and isinstance(running, dict)):
-        return dump
-    unset = {
-        key: each
-        for key, each in running.items()
-        if each == [] and key != "backends" and dump.get(key) is None
-    }
-    return {key: _with_empty_lists(each, running.get(key)) for key, each in dump.items()} | unset
-
-
 def _describe_edited_files(file: PartialConfig, active: api.ActiveConfig) -> Iterator[str]:
     """Name the plugins, error pages and redirect tables that have new content, which a dump does not show."""
-    if "baseline" in active:
-        running, wanted = active["baseline"].get("code", {}), code_digests(find_custom_code(file.config))
-        shared = sorted(running.keys() & wanted.keys())
-        yield from describe_code_changes({x: running[x] for x in shared}, {x: wanted[x] for x in shared})
-        yield from describe_edited_pages(active["baseline"].get("error_pages", {}), file.pages)
-        yield from describe_edited_tables(active["baseline"].get("redirect_files", {}), file.tables)
+    baseline = active["baseline"]
+    running, wanted = baseline["code"], code_digests(find_custom_code(file.config))
+    shared = sorted(running.keys() & wanted.keys())
+    yield from describe_code_changes({x: running[x] for x in shared}, {x: wanted[x] for x in shared})
+    yield from describe_edited_pages(baseline["error_pages"], file.pages)
+    yield from describe_edited_tables(baseline["redirect_files"], file.tables)
 
 
 def _find_runtime_changes(
@@ -213,8 +198,6 @@ def _find_runtime_changes(
 
 def _read_baseline(active: api.ActiveConfig) -> Baseline | None:
     """Return the instance's runtime state, or None if this version of Accord cannot read it."""
-    if "baseline" not in active:
-        return None
     try:
         return from_dict(Baseline, active["baseline"]["state"])
     except KeyError, TypeError, ValueError, AttributeError:
@@ -249,7 +232,7 @@ def _describe_limits(
         )
     for pattern in file.missing_includes:
         yield f"the instance includes files that match {pattern}, but none exists here; copy them there"
-    version = active["baseline"]["version"] if "baseline" in active else "unknown"
+    version = active["baseline"]["version"]
     if baseline is None:
         yield f"this command cannot read the state of the instance; use its version of Accord ({version})"
         return

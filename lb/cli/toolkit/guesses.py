@@ -8,18 +8,6 @@ import click
 GUESSES: Final = {
     "--json": "use `-o json`",
     "backend disable": "use `lb backend drain`, and give the reason with `--note`",
-    "cache purge --prefix": "use `--path`, which takes a prefix",
-    "cluster backup": "use `lb backup`",
-    "cluster restore": "use `lb restore`",
-    "deploy --detach": "use `--no-wait`",
-    "docker --host": "use `--docker-host`",
-    "maintenance on --allow": "use `--exempt`",
-    "plugin check": "use `lb plugin test`",
-    "rollout history": "use `lb rollout status`",
-    "run --host": "use `--tls DOMAIN` to serve a domain over HTTPS, or `--listen` for the address",
-    "slow --min-duration": "use `--duration-min`",
-    "tail --min-duration": "use `--duration-min`",
-    "upstream show": "use `lb backend list`",
 }
 
 
