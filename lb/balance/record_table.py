@@ -13,7 +13,7 @@ Every `now` argument is monotonic time in seconds, which is the same in all proc
 
 import logging
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from lb.support.log_throttle import LogThrottle
 
@@ -37,7 +37,7 @@ _TICKED_AT: Final = 0  # The word of the header that says when any worker last c
 _TAG: Final = RECORD_WORDS - 2  # Identifies the record's name. It is 0 if the place has never been used.
 _LEASED_UNTIL: Final = RECORD_WORDS - 1
 
-Words = Any  # A memoryview of floats.
+type Words = memoryview[float]
 
 
 def table_bytes(workers: int, records: int = RECORDS_MAX) -> int:

@@ -122,6 +122,6 @@ def _fold_lines(lines: bytes, depth: int) -> list[bytes]:
 @lru_cache(maxsize=NAMES_CACHED_MAX)
 def _significant_part(depth: int) -> re.Pattern[bytes]:
     """Match a name without leading filler, and up to a NUL. An unclosed bracket is not a subscript."""
-    subscripts = rb"(?>(?:\[[^\]\0\n]*+\]){0,%d})" % depth
+    subscripts = rb"(?:\[[^\]\0\n]*+\]){0,%d}+" % depth
     unclosed = rb"(?:\[[^\]\0\n]*+(?!\]))?"
     return re.compile(rb"\n[ \t,\[\]]*+([^\[\0\n]*+%b%b)" % (subscripts, unclosed))

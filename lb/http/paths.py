@@ -49,7 +49,7 @@ _ENCODED_DOT_SEGMENT: Final = re.compile(r"/(?:%2[Ee](?:\.|%2[Ee])?|\.%2[Ee])(?!
 # A dot segment next to a backslash or a parameter, after encoded separators became backslashes.
 _HIDDEN_DOTS: Final = re.compile(r"\.(?:(?<=\\\.)\.?[/\\;]|(?<=/\.)\.?[\\;])")
 _MAY_HIDE_PARENT: Final = re.compile(r"\.[.%]|%(?:25|[CE]0%[8A])")
-_PLAIN_SEGMENTS: Final = re.compile(r"(?>(?:/[\w.~-]++(?<!\.)(?=/))*)", re.ASCII)
+_PLAIN_SEGMENTS: Final = re.compile(r"(?:/[\w.~-]++(?<!\.)(?=/))*+", re.ASCII)
 # These two apply to the result of `_reveal_separators`.
 _PARENT_SEGMENT: Final = re.compile(rb"/\.\.(?![^/;?])")
 _NAMELESS_SEGMENT: Final = re.compile(rb"/\.*+(?![^/;])")
@@ -58,7 +58,7 @@ _OVERLONG_UTF8: Final = (
     ("%C0%AF", "/"), ("%E0%80%AF", "/"), ("%C1%9C", "\\"), ("%C0%AE", "."), ("%E0%80%AE", "."),
 )  # fmt: skip
 _BLANK: Final = "%20|%0[9A-D]"
-_TRAILING_DOTS_AND_SPACES: Final = re.compile(r"(?<!\.)(?<!%20)(?>(?:\.|%20)+)(?![^/])")
+_TRAILING_DOTS_AND_SPACES: Final = re.compile(r"(?<!\.)(?<!%20)(?:\.|%20)++(?![^/])")
 # The steps that only some servers take, each as a pattern and its replacement. They are grouped by a
 # pattern that the path must contain, which saves time. The lookbehinds keep each search linear.
 _OPTIONAL_STEPS: Final = [
@@ -80,8 +80,8 @@ _OPTIONAL_STEPS: Final = [
         # Remove dots or blanks from the ends of each segment.
         r"\.(?![^/])": [(r"/\.(?=/)", ""), (r"\.(?<!\.\.)\.*+(?![^/])", "")],
         "%(?:20|0[9A-D])(?:/|\\Z|(?<=/%..))": [
-            (f"/(?>(?:{_BLANK})+)", "/"),
-            (f"%(?<!%20%)(?<!%0[9A-D]%)(?:20|0[9A-D])(?>(?:{_BLANK})*)(?![^/])", ""),
+            (f"/(?:{_BLANK})++", "/"),
+            (f"%(?<!%20%)(?<!%0[9A-D]%)(?:20|0[9A-D])(?:{_BLANK})*+(?![^/])", ""),
         ],
     }.items()
 ]

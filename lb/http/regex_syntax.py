@@ -25,7 +25,7 @@ TURKISH_I: Final = "\N{LATIN SMALL LETTER DOTLESS I}\N{LATIN CAPITAL LETTER I WI
 _TOKEN: Final = re.compile(
     r"""
     \\Q.*?(?:\\E|\Z) | \\[xpP]\{\^?\w*+\} | \\.                     # Quoted text, or an escape.
-    | \[\^?+\]?+(?>(?:\[:\^?[a-z]++:\]|\\.|[^\]])*)\]?              # A class.
+    | \[\^?+\]?+(?:\[:\^?[a-z]++:\]|\\.|[^\]])*+\]?              # A class.
     | \{[0-9]*+,?[0-9]*+\}\+? | [*+?]\+                             # A counted or possessive repetition.
     | \(\?(?:<?[=!]|P=|[>\#(]|[a-zA-Z-]*+[:)])                      # The start of a special group.
     | .

@@ -74,7 +74,7 @@ def new_context(side: int) -> ssl.SSLContext:
     CA file of a Kubernetes cluster or a company's department may lack.
     """
     context = ssl.SSLContext(side)
-    _use_system_ciphers(context)
+    _use_system_policy(context)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -84,7 +84,7 @@ def new_context(side: int) -> ssl.SSLContext:
     return context
 
 
-def _use_system_ciphers(context: ssl.SSLContext) -> None:
+def _use_system_policy(context: ssl.SSLContext) -> None:
     """
     Use the cipher suites and the security level of OpenSSL and its config file, as curl and nginx do.
 
@@ -95,7 +95,8 @@ def _use_system_ciphers(context: ssl.SSLContext) -> None:
         configure = load_system_configurer()
     except UNAVAILABLE:
         return
-    context.set_ciphers("DEFAULT")
+    if context.protocol != ssl.PROTOCOL_TLS_SERVER:  # A server has its own list.
+        context.set_ciphers("DEFAULT")
     configure(context)
 
 

@@ -12,6 +12,7 @@ import socket
 import struct
 import sys
 import termios
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from math import ceil
@@ -121,12 +122,16 @@ def _read_nowait_with_libc(fd: int, buffer: bytearray, offset: int) -> int:
 
     if not buffer:
         return 0  # ctypes cannot take the address of an empty buffer.
-    # The variant with a 64-bit offset exists in glibc 2.26 and later.
-    preadv2 = getattr(_libc(), "preadv64v2", None)
-    if preadv2 is None:
+    if (preadv2 := _find_preadv2()) is None:
         return -1
     iovec = (ctypes.c_size_t * 2)(ctypes.addressof(ctypes.c_char.from_buffer(buffer)), len(buffer))
-    return int(preadv2(fd, iovec, 1, ctypes.c_int64(offset), _RWF_NOWAIT))
+    return preadv2(fd, iovec, 1, ctypes.c_int64(offset), _RWF_NOWAIT)
+
+
+@cache
+def _find_preadv2() -> Callable[..., int] | None:
+    """Return the variant with a 64-bit offset, which exists in glibc 2.26 and later."""
+    return getattr(_libc(), "preadv64v2", None)
 
 
 def file_system_type(path: str) -> int:

@@ -7,7 +7,7 @@ CONTROL_HINT: Final = (
     r"in double quotes, TOML turns \b, \e, \f, \n, \r and \t into control characters, so use single quotes"
 )
 # What a pasted line leaves behind: a space, nginx's `;` or `{`, or the `/i` of JavaScript and PHP.
-_TEXT_AFTER_END: Final = re.compile(r"(?<!\\)(?>(?:\\\\)*)\$(?:[\s;,{]++|/[a-z]*+)\Z")
+_TEXT_AFTER_END: Final = re.compile(r"(?<!\\)(?:\\\\)*+\$(?:[\s;,{]++|/[a-z]*+)\Z")
 
 
 def reject_regex_typos(source: str) -> None:

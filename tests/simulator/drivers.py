@@ -392,8 +392,6 @@ def run_drivers(seed: int) -> dict[str, int]:
         group = Group(seed)
         try:
             run_virtually(group.live())
-        except ExceptionGroup as errors:
-            if violations := errors.subgroup(ViolationError):
-                raise violations.exceptions[0] from None
-            raise
+        except* ViolationError as violations:
+            raise violations.exceptions[0] from None
     return group.seen

@@ -5,7 +5,7 @@ from typing import Final
 
 from lb.config.sections.fastcgi import VARIABLE_NAME
 
-_QUOTED_WITH_COMMENT: Final = re.compile(r"""("(?>(?:[^"\\]|\\.)*)"|'[^']*+')\s++#.*""")
+_QUOTED_WITH_COMMENT: Final = re.compile(r"""("(?:[^"\\]|\\.)*+"|'[^']*+')\s++#.*""")
 _ESCAPE: Final = re.compile(r'\\(["\\$])')  # Those on which the shell, systemd and dotenv agree.
 
 

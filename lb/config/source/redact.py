@@ -31,17 +31,18 @@ _PLAIN_HEADER: Final = re.compile(r"\[\[?[ \t]*[A-Za-z_][\w.-]*[ \t]*\]\]?(?=[ \
 _YAML: Final = re.compile(r"[A-Za-z_][\w-]*:(?=[ \t])")
 _SPACE: Final = re.compile(r"[ \t]*")
 _SCALAR: Final = re.compile(r"(?:true|false|[+-]?[\d_.]{1,6})(?=[ \t,\]}#\n]|\Z)")
-_STRING: Final = re.compile(
-    r'"""(?P<a>(?:[^"\\]|\\.|"(?!""))*)(?:"""|\Z)'
+_MULTI_LINE_STRING: Final = (
+    r'"""(?P<a>(?:[^"\\]|\\.|"(?!""))*)(?:"""|\\?\Z)'
     r"|'''(?P<b>(?:[^']|'(?!''))*)(?:'''|\Z)"
+)
+_STRING: Final = re.compile(
+    rf"{_MULTI_LINE_STRING}"
     r'|"(?P<c>(?:[^"\\\n]|\\.)*)"'
     r"|'(?P<d>[^'\n]*)'",
     re.DOTALL,
 )
 # A multi-line string that starts on the line is included to its end, or its text could pass for a key.
-_REST_OF_LINE: Final = re.compile(
-    r'#[^\n]*|(?:"""(?:\\.|.)*?(?:"""|\Z)' r"|'''.*?(?:'''|\Z)|[^\n])*", re.DOTALL
-)
+_REST_OF_LINE: Final = re.compile(rf"#[^\n]*|(?:{_MULTI_LINE_STRING}|[^\n])*", re.DOTALL)
 _NON_SPACE: Final = re.compile(r"[^\s]")
 _QUANTITY: Final = re.compile(r'"[\d.]{1,6}(?:ms|[smhd%]|/[smhd]|[KMGT]i?B|B)"')
 # Keys that people often write by mistake, or in the wrong place, and whose values are paths or addresses.

@@ -14,7 +14,7 @@ _KNOWN: Final = (
     *("must-revalidate", "proxy-revalidate", "must-understand"),
 )
 _TYPO_CUTOFF: Final = 0.85
-_QUOTED: Final = re.compile(r'(?<!\\)"(?>(?:[^"\\]|\\.)*)"')
+_QUOTED: Final = re.compile(r'(?<!\\)"(?:[^"\\]|\\.)*+"')
 _DIRECTIVE: Final = re.compile(r"([a-z][\w-]*)(?:=([^\s;]+))?")
 # The values of nginx's `expires`, with what they send.
 _EXPIRES_WORDS: Final = {"max": "max-age=315360000", "epoch": "no-cache", "-1": "no-cache"}

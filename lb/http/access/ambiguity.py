@@ -70,10 +70,8 @@ AMBIGUOUS_VALUE: Final = (
 _PLAIN_HEAD_BYTES_MAX: Final = 2048
 _DEFAULT_ROUTE: Final = Route("")  # Stands for a listener's own upstream.
 # A path with nothing that servers differ on, except for dot segments or else a leading `//`.
-_SIMPLE_PATH: Final = re.compile(
-    r"(?>(?://?[\w~-][\w.~-]*+(?<!\.))+)/?|(?>(?:/(?:\.\.?|[\w.~-]++(?<!\.)))+)/?"
-)
-_ENCODED_SLASH: Final = re.compile(r"%(?>(?:25)*)(?:2F|5C)", re.IGNORECASE)
+_SIMPLE_PATH: Final = re.compile(r"(?://?[\w~-][\w.~-]*+(?<!\.))++/?|(?:/(?:\.\.?|[\w.~-]++(?<!\.)))++/?")
+_ENCODED_SLASH: Final = re.compile(r"%(?:25)*+(?:2F|5C)", re.IGNORECASE)
 # An encoded letter, digit, `-`, `.` or `_`. Real clients encode `~`, and may have signed that spelling.
 _NEEDLESS_ESCAPE: Final = re.compile(r"%(?:2[DE]|3[0-9]|[46][1-9A-F]|[57][0-9A]|5F)", re.IGNORECASE)
 

@@ -527,7 +527,7 @@ def parse_cache_tags(lines: bytes) -> frozenset[str]:
     tags: list[bytes] = []
     for value in header_values(lines, b"cache-groups"):  # A list of strings (RFC 9875).
         # The closing quote is optional, so that no match fails and no byte is scanned twice.
-        tags += re.findall(rb'"((?>(?:[^"\\]|\\.)*))"?', value)
+        tags += re.findall(rb'"((?:[^"\\]|\\.)*+)"?', value)
     for value in header_values(lines, b"cache-tag"):
         tags += value.split(b",")  # A Cache-Tag item may contain spaces.
     for value in _TAGS_LINE.findall(lines):
