@@ -18,8 +18,7 @@ from release_tools import ROOT, WORK, run, sha256_hex
 
 # The oldest glibc with wheels for all dependencies, rather than the build machine's.
 GLIBC = "2_28"
-# Python 3.15 gets no compiled wheel, because orjson's wheel for it needs a newer glibc.
-PYTHONS = ("3.14",)
+PYTHON = (ROOT / ".python-version").read_text().strip()  # The only version that gets a compiled wheel.
 CONDA_LOCK = ROOT / "requirements/conda.json"  # Written by lock_conda.py.
 
 
@@ -64,13 +63,13 @@ class Architecture:
             for package in json.loads(plan)["actions"]["LINK"]
         )
 
-    def install_python(self, version: str, directory: Path, *options: str) -> None:
+    def install_python(self, directory: Path, *options: str) -> None:
         """Install the pinned build of conda-forge's Python in `directory`. `options` go to micromamba."""
-        pins = json.loads(CONDA_LOCK.read_text())[self.conda][version]
+        pins = json.loads(CONDA_LOCK.read_text())[self.conda][PYTHON]
         # With `--no-deps`, micromamba would leave out an unpinned dependency without an error.
         if unpinned := [each.partition("==")[0] for each in self.resolve(*pins) if each not in pins]:
             sys.exit(
-                f"requirements/conda.json does not pin {', '.join(unpinned)}, so Python {version} "
+                f"requirements/conda.json does not pin {', '.join(unpinned)}, so Python {PYTHON} "
                 f"cannot be installed for {self.conda}. Run packaging/lock_conda.py to generate it again."
             )
         run(
@@ -78,30 +77,30 @@ class Architecture:
             *("--prefix", directory, *options, "--channel", "conda-forge", "--no-deps", *pins),
         )
 
-    def python(self, version: str) -> Path:
-        """Return conda-forge's interpreter for a version such as "3.14". Install it on first use."""
+    def python(self) -> Path:
+        """Return conda-forge's interpreter. Install it on first use."""
         # The name of the directory changes with the pins, so that no outdated copy is reused.
-        directory = ROOT / "out/pythons" / sha256_hex(CONDA_LOCK.read_bytes())[:12] / self.name / version
+        directory = ROOT / "out/pythons" / sha256_hex(CONDA_LOCK.read_bytes())[:12] / self.name / PYTHON
         if not (directory / "bin/python").exists():
-            self.install_python(version, directory)
+            self.install_python(directory)
         return directory / "bin/python"
 
-    def compiler_environment(self, version: str) -> dict[str, str]:
-        """Return the variables that make a native Python of `version` compile for this architecture."""
+    def compiler_environment(self) -> dict[str, str]:
+        """Return the variables that make a native Python compile for this architecture."""
         # conda's linker command would embed a path of the build machine in each library.
         environ = {"LDSHARED": f"{self.tool('gcc')} -pthread -shared"}
         if self.is_native:
             return environ
-        prefix = self.python(version).parent.parent
+        prefix = self.python().parent.parent
         # The module describes the target's ABI. It is copied so that the build cannot import the
         # rest of the target's standard library.
-        [module] = prefix.glob(f"lib/python{version}/_sysconfigdata__linux_{self.name}-linux-gnu.py")
-        directory = WORK / f"sysconfig-{self.name}-{version}"
+        [module] = prefix.glob(f"lib/python{PYTHON}/_sysconfigdata__linux_{self.name}-linux-gnu.py")
+        directory = WORK / f"sysconfig-{self.name}"
         directory.mkdir(parents=True, exist_ok=True)
         shutil.copy(module, directory)
         return environ | {
             "CC": self.tool("gcc"),
-            "CPPFLAGS": f"-I{prefix}/include/python{version}",
+            "CPPFLAGS": f"-I{prefix}/include/python{PYTHON}",
             "PYTHONPATH": str(directory),
             "_PYTHON_SYSCONFIGDATA_NAME": module.stem,
             "_PYTHON_HOST_PLATFORM": f"linux-{self.name}",

@@ -19,9 +19,8 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "tools"))
 
 import debian_archive
 import embedded_python
-from architectures import Architecture
+from architectures import PYTHON, Architecture
 from build_http3 import LIBRARY_DIR
-from embedded_python import PYTHON
 from release_tools import (
     OUT,
     ROOT,
@@ -58,12 +57,7 @@ for file in /etc/ssl/certs/ca-certificates.crt /etc/pki/tls/certs/ca-bundle.crt 
 done
 exec "$here/python/bin/python3" -P -m lb.cli "$@"
 """
-ENTRY_POINT_SCRIPT = f"""\
-#!/{INSTALL_DIR}/python/bin/python3
-from lb.cli import main
-
-main()
-"""
+ENTRY_POINT_SCRIPT = f"#!/{INSTALL_DIR}/python/bin/python3\n{(ROOT / 'packaging/entry_point.py').read_text()}"
 
 
 @dataclass(frozen=True)

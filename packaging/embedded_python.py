@@ -15,7 +15,6 @@ from pathlib import Path
 from architectures import ARCHITECTURES, Architecture
 from release_tools import remove_matching, run
 
-PYTHON = "3.14"
 # Parts of the Python distribution that the daemon does not need: two thirds of its size.
 UNUSED_FILES = (
     *("bin/[!p]*", "bin/p[!y]*", "bin/py[!t]*", "bin/python*-config", "conda-meta", "etc", "include"),
@@ -37,7 +36,7 @@ DEBIAN_TLS_FILES = {
 
 def install(directory: Path, prefix: str, licences: Path, architecture: Architecture) -> list[str]:
     """Install Python in `directory`, to be run from `prefix`. Return the package URLs of its components."""
-    architecture.install_python(PYTHON, directory, "--copy", "--relocate-prefix", prefix)
+    architecture.install_python(directory, "--copy", "--relocate-prefix", prefix)
     packages = [json.loads(path.read_text()) for path in sorted((directory / "conda-meta").glob("*.json"))]
     for package in packages:
         if (texts := Path(package["extracted_package_dir"], "info/licenses")).exists():

@@ -1,5 +1,5 @@
 """
-Pins the conda-forge packages of each Python that the release build installs, by SHA-256 hash.
+Pins the conda-forge packages of the Python that the release build installs, by SHA-256 hash.
 
 Run this before a release, because the standalone bundle ships these versions of Python and OpenSSL.
 """
@@ -8,15 +8,12 @@ from __future__ import annotations
 
 import json
 
-from architectures import ARCHITECTURES, CONDA_LOCK, PYTHONS
+from architectures import ARCHITECTURES, CONDA_LOCK, PYTHON
 
 
 def main() -> None:
     """Write the lock file."""
-    pins = {
-        each.conda: {version: each.resolve(f"python={version}") for version in PYTHONS}
-        for each in ARCHITECTURES.values()
-    }
+    pins = {each.conda: {PYTHON: each.resolve(f"python={PYTHON}")} for each in ARCHITECTURES.values()}
     CONDA_LOCK.write_text(json.dumps(pins, indent=2) + "\n")
 
 

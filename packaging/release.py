@@ -1,9 +1,7 @@
 """
 Builds the release artifacts and smoke-tests each one. `make -f packaging/Makefile release` runs this script.
 
-Compiled wheels are built for each interpreter in RELEASE_PYTHONS, which is either a path or a version,
-such as 3.14, to install from conda-forge. If that is unset, they are built for all supported
-versions if micromamba is installed, or else for this interpreter.
+Compiled wheels are built with conda-forge's Python if micromamba is installed, or else with this one.
 RELEASE_ARCHITECTURES limits the build to some of "x86_64 aarch64".
 DEB_MAINTAINER is the maintainer of the Debian packages, as "Name <address>".
 With `--resume`, the build keeps the parts that an earlier such build of the same code has completed.
@@ -18,7 +16,7 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -26,7 +24,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "tools"))
 
 import bundle
 import debian_archive
-from architectures import ARCHITECTURES, NATIVE, PYTHONS, Architecture
+from architectures import ARCHITECTURES, NATIVE, PYTHON, Architecture
 from build_http3 import copied_package_urls
 from qualify import RELEASE
 from release_parts import ReleaseParts
@@ -46,10 +44,9 @@ from release_tools import (
 BUILD_LOCK_FILE = ROOT / "requirements/release.txt"
 BUNDLES = ROOT / "out/bundle"  # The bundles that are built on their own, rather than for a release.
 PURE, MIXED_CLUSTER = "pure", "mixed-cluster"
-COMPILED_PARTS = {f"{name}-{each.name}": (name, each) for each in ARCHITECTURES.values() for name in PYTHONS}
+COMPILED_PARTS = {f"{PYTHON}-{each.name}": each for each in ARCHITECTURES.values()}
 PARTS = (PURE, *COMPILED_PARTS, MIXED_CLUSTER)
 HTTP3_RELEASES = ("13",)  # The Debian releases whose package includes HTTP/3.
-CURRENT_PYTHON = "{}.{}".format(*sys.version_info)
 # Runs the `lb` of the root file system $0 in the current directory, with what a container engine mounts.
 CHROOT_SCRIPT = """\
 for path in /dev /proc "$PWD"; do /bin/mount --rbind -o X-mount.mkdir "$path" "$0$path"; done
@@ -66,6 +63,8 @@ def main() -> None:
     choice.add_argument("--bundle", action="store_true", help="build only this machine's standalone bundle")
     choice.add_argument("--list-parts", action="store_true", help="only print the names of the parts")
     arguments = parser.parse_args()
+    if "{}.{}".format(*sys.version_info) != PYTHON:
+        sys.exit(f"The tests of a release need Python {PYTHON}, so nothing was built. Use that version.")
     os.environ["ACCORD_HTTP3"] = "0"  # A manylinux wheel may not depend on the system's GnuTLS.
     if "DEB_MAINTAINER" in os.environ:  # Fail now, rather than hours later when the packages are published.
         check_maintainer(os.environ["DEB_MAINTAINER"])
@@ -79,26 +78,25 @@ def main() -> None:
         build_release(resume=arguments.resume)
 
 
-def start_build(pythons: Iterable[Path]) -> None:
-    """Check the code with each interpreter, and install the tools of the build."""
-    for python in pythons:
-        run(python, "packaging/check_interpreter.py", "lb", "plugins")
+def start_build() -> Path:
+    """Check the code with the release's interpreter, install the build's tools, and return the former."""
+    python = NATIVE.python() if shutil.which("micromamba") else Path(sys.executable)
+    run(python, "packaging/check_interpreter.py", "lb", "plugins")
     create_venv("tools", Path(sys.executable), BUILD_LOCK_FILE)
+    return python
 
 
 def build_release(*, resume: bool) -> None:
     """Build every artifact that this machine can, and report the missing ones."""
     architectures = find_architectures()
-    pythons = find_pythons()
-    start_build(pythons.values())
+    python = start_build()
     parts = ReleaseParts(RELEASE.hashes if resume else None)
     requirements = OUT / "requirements.txt"
     requirements.write_text("".join(f"{line}\n" for line in pinned_requirements("run.txt")))
-    results = parts.build(PURE, partial(build_pure_files, next(iter(pythons.values()))))
+    results = parts.build(PURE, partial(build_pure_files, python))
     for architecture in architectures:
-        for version, python in pythons.items():
-            build_files = partial(build_compiled_files, python, version, architecture)
-            results |= parts.build(f"{version}-{architecture.name}", build_files)
+        build_files = partial(build_compiled_files, python, architecture)
+        results |= parts.build(f"{PYTHON}-{architecture.name}", build_files)
     bundles = {each: archive for each in architectures if (archive := released_bundle(each))}
     cluster_result = check_mixed_cluster(bundles)
     sums = "".join(f"{sha256_hex(path.read_bytes())}  {path.name}\n" for path in sorted(OUT.iterdir()))
@@ -106,10 +104,8 @@ def build_release(*, resume: bool) -> None:
     print_results(results)
     print(f"mixed-architecture cluster: {cluster_result}")
     gaps = [f"not built: {pattern} requires {needed}" for pattern, needed in missing_files(OUT).items()]
-    if CURRENT_PYTHON not in pythons or NATIVE not in architectures:
-        gaps.append(
-            f"full suite skipped: no native wheel was built for Python {CURRENT_PYTHON}, which runs the tests"
-        )
+    if NATIVE not in architectures:
+        gaps.append("full suite skipped: no wheel was built for this machine")
     for gap in gaps:
         print(gap)
     if gaps and os.environ.get("STRICT", "") not in ("", "0"):
@@ -118,9 +114,7 @@ def build_release(*, resume: bool) -> None:
 
 def build_part(name: str, *, resume: bool) -> None:
     """Build and test all files of one of `PARTS`. Exit if this machine lacks a tool for any of them."""
-    if CURRENT_PYTHON not in PYTHONS:
-        sys.exit(f"No part would run the full suite on Python {CURRENT_PYTHON}. Use {' or '.join(PYTHONS)}.")
-    version, architecture = COMPILED_PARTS.get(name, (PYTHONS[0], NATIVE))
+    architecture = COMPILED_PARTS.get(name, NATIVE)
     require_tools(architecture)
     parts = ReleaseParts(RELEASE.hashes if resume else None)
     if name == MIXED_CLUSTER:
@@ -128,12 +122,11 @@ def build_part(name: str, *, resume: bool) -> None:
         bundles = {each: released_bundle(each) or build_bundle_alone(each) for each in ARCHITECTURES.values()}
         print(f"mixed-architecture cluster: {check_mixed_cluster(bundles)}")
         return
-    python = NATIVE.python(version)
-    start_build([python])
+    python = start_build()
     if name == PURE:
         print_results(parts.build(name, partial(build_pure_files, python)))
     else:
-        print_results(parts.build(name, partial(build_compiled_files, python, version, architecture)))
+        print_results(parts.build(name, partial(build_compiled_files, python, architecture)))
 
 
 def build_bundle_alone(architecture: Architecture) -> Path:
@@ -142,10 +135,9 @@ def build_bundle_alone(architecture: Architecture) -> Path:
     for outdated in BUNDLES.glob(f"*-linux-{architecture.name}.tar.gz"):
         outdated.unlink()
     BUNDLES.mkdir(parents=True, exist_ok=True)
-    python = NATIVE.python(bundle.PYTHON)
-    start_build([python])
-    wheel = build_compiled_wheel(python, bundle.PYTHON, architecture, BUNDLES)
-    bundle_dir = bundle.build_bundle(python, wheel, build_http3(bundle.PYTHON, architecture), architecture)
+    python = start_build()
+    wheel = build_compiled_wheel(python, architecture, BUNDLES)
+    bundle_dir = bundle.build_bundle(python, wheel, build_http3(architecture), architecture)
     wheel.unlink()
     archive = pack_bundle(bundle_dir, architecture, BUNDLES)
     check_bundle(archive, architecture)
@@ -176,20 +168,20 @@ def build_pure_files(python: Path) -> dict[Path, str]:
     return {wheel: check_wheel(python, wheel, NATIVE), sdist: check_sdist(python, sdist)}
 
 
-def build_compiled_files(python: Path, version: str, architecture: Architecture) -> dict[Path, str]:
+def build_compiled_files(python: Path, architecture: Architecture) -> dict[Path, str]:
     """Build and test a compiled wheel and the files that contain it. Return the result of each one's test."""
-    wheel = build_compiled_wheel(python, version, architecture, OUT)
-    results = {wheel: check_compiled_wheel(python, version, wheel, architecture)}
-    return results | dict(build_packages(python, version, wheel, architecture))
+    wheel = build_compiled_wheel(python, architecture, OUT)
+    results = {wheel: check_compiled_wheel(python, wheel, architecture)}
+    return results | dict(build_packages(python, wheel, architecture))
 
 
 def missing_files(directory: Path) -> dict[str, str]:
     """Return a glob pattern for each compiled file that `directory` lacks, and what building it needs."""
     missing = {}
-    embedding = f"micromamba and Python {bundle.PYTHON}"
+    embedding = f"micromamba and Python {PYTHON}"
     for each in ARCHITECTURES.values():
         prerequisites = {
-            **{f"*-cp{name.replace('.', '')}-*_{each.name}.whl": f"Python {name}" for name in PYTHONS},
+            f"*-cp{PYTHON.replace('.', '')}-*_{each.name}.whl": f"Python {PYTHON}",
             **{f"*+deb{number}_{each.debian}.deb": embedding for number in debian_archive.SUITES},
             f"*-linux-{each.name}.tar.gz": embedding,
             f"*-image-{each.name}.tar": "the standalone bundle",
@@ -206,20 +198,6 @@ def find_architectures() -> list[Architecture]:
     if unknown := [name for name in names if name not in ARCHITECTURES]:
         sys.exit(f"RELEASE_ARCHITECTURES contains {unknown[0]}; use {' or '.join(ARCHITECTURES)}")
     return [ARCHITECTURES[name] for name in names if not ARCHITECTURES[name].missing_tools()]
-
-
-def find_pythons() -> dict[str, Path]:
-    """Return a native interpreter for each version that gets a compiled wheel."""
-    has_conda = shutil.which("micromamba") is not None
-    names = os.environ.get("RELEASE_PYTHONS", "").split() or (PYTHONS if has_conda else [sys.executable])
-    if unknown := [name for name in names if not (has_conda if name in PYTHONS else Path(name).is_file())]:
-        sys.exit(
-            f"RELEASE_PYTHONS contains {unknown[0]}, which is not an interpreter, so nothing was built. "
-            f"Use the path of an interpreter, or install micromamba and use one of {', '.join(PYTHONS)}."
-        )
-    paths = [NATIVE.python(name) if name in PYTHONS else Path(name).absolute() for name in names]
-    code = "import sys; print('%d.%d' % sys.version_info[:2])"
-    return {run(path, "-c", code).strip(): path for path in paths}
 
 
 def create_venv(name: str, python: Path, lock_file: Path, architecture: Architecture = NATIVE) -> Path:
@@ -245,13 +223,13 @@ def build(kind: str, python: Path, environ: dict[str, str], output: Path) -> Pat
     return created
 
 
-def build_compiled_wheel(python: Path, version: str, architecture: Architecture, output: Path) -> Path:
+def build_compiled_wheel(python: Path, architecture: Architecture, output: Path) -> Path:
     """Build a manylinux wheel in the directory `output` with the native interpreter `python`."""
-    builder = create_venv(f"build-{version}", python, BUILD_LOCK_FILE)
+    builder = create_venv("build", python, BUILD_LOCK_FILE)
     tools, directory, unrepaired = WORK / "tools/bin", WORK / "repaired", WORK / "unrepaired"
     run("rm", "-rf", directory, unrepaired)  # An interrupted build may have left a wheel there.
     unrepaired.mkdir()
-    environ = {"ACCORD_COMPILE": "1", **architecture.compiler_environment(version)}
+    environ = {"ACCORD_COMPILE": "1", **architecture.compiler_environment()}
     raw = build("wheel", builder, environ, unrepaired)
     path = {"PATH": f"{tools}:{os.environ['PATH']}"}
     run(tools / "auditwheel", "repair", "--wheel-dir", directory, raw, environ=path)
@@ -259,23 +237,21 @@ def build_compiled_wheel(python: Path, version: str, architecture: Architecture,
     return Path(shutil.move(repaired, output / repaired.name))
 
 
-def build_http3(version: str, architecture: Architecture) -> bundle.Http3Build:
+def build_http3(architecture: Architecture) -> bundle.Http3Build:
     """Build the HTTP/3 binding in the environment of `build_compiled_wheel`."""
     directory = WORK / "http3"
     shutil.rmtree(directory, ignore_errors=True)  # Earlier downloads may lack security fixes.
-    command = (WORK / f"build-{version}/bin/python", "tools/build_http3.py", "--always-download")
+    command = (WORK / "build/bin/python", "tools/build_http3.py", "--always-download")
     options = ("--output", directory / "built", "--downloads", directory)
-    binding = run(*command, *options, environ=architecture.compiler_environment(version)).splitlines()[-1]
+    binding = run(*command, *options, environ=architecture.compiler_environment()).splitlines()[-1]
     return bundle.Http3Build(Path(binding), copied_package_urls(directory / architecture.debian))
 
 
-def build_packages(
-    python: Path, version: str, wheel: Path, architecture: Architecture
-) -> Iterator[tuple[Path, str]]:
+def build_packages(python: Path, wheel: Path, architecture: Architecture) -> Iterator[tuple[Path, str]]:
     """Build and test the files that contain `wheel`. Yield each one with the result of its test."""
-    if version != bundle.PYTHON or not shutil.which("micromamba"):
+    if not shutil.which("micromamba"):
         return
-    http3 = build_http3(version, architecture)
+    http3 = build_http3(architecture)
     for release in debian_archive.SUITES:
         binding = http3 if release in HTTP3_RELEASES else None
         package = build_deb(wheel, binding, release, architecture)
@@ -330,25 +306,15 @@ def check_wheel(python: Path, wheel: Path, architecture: Architecture) -> str:
     return smoke_test([created.parent / "lb"], architecture, http3=False)
 
 
-def check_compiled_wheel(python: Path, version: str, wheel: Path, architecture: Architecture) -> str:
-    """
-    Smoke-test a compiled wheel, and run the test suite on it unless it needs emulation.
-
-    The wheel for this Python gets the full suite, and the others get the core integration tests.
-    """
-    output = check_wheel(
-        python if architecture.is_native else architecture.python(version), wheel, architecture
-    )
+def check_compiled_wheel(python: Path, wheel: Path, architecture: Architecture) -> str:
+    """Smoke-test a compiled wheel, and run the full suite on it unless it needs emulation."""
+    output = check_wheel(python if architecture.is_native else architecture.python(), wheel, architecture)
     if "(compiled)" not in output:
         sys.exit(f"{wheel.name} is not compiled; `lb version` printed: {output}")
     if not architecture.is_native:
         return output
-    if version == CURRENT_PYTHON:
-        target, variables = "test-full", ["ACCORD_HTTP3=1"]
-    else:
-        target, variables = "test-wheel", [f"PYTHON={python}", f"VENV={WORK / f'test-{version}'}"]
-    print(run("make", "-f", "packaging/Makefile", target, *variables, f"WHEEL={wheel}"), file=sys.stderr)
-    return f"{output}; passed {target}"
+    print(run("make", "test-full", "ACCORD_HTTP3=1", f"WHEEL={wheel}"), file=sys.stderr)
+    return f"{output}; passed test-full"
 
 
 def check_sdist(python: Path, sdist: Path) -> str:

@@ -1,4 +1,4 @@
-"""Lets a release build resume. Each Python version on each architecture is one part of the build."""
+"""Lets a release build resume. Each architecture is one part of the build."""
 
 from __future__ import annotations
 

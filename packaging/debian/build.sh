@@ -61,7 +61,7 @@ find "$root$home/bin" -type f ! -name lb ! -name 'python*' -delete
 rm -rf "$root$home/include" "$root$home/.lock"
 # Remove references to the build directory, so that builds are reproducible.
 sed -i '\|^\.\./|d' "$root$home"/lib/*/site-packages/*.dist-info/RECORD
-printf '#!%s/bin/python\nfrom lb.cli import main\n\nmain()\n' "$home" >"$root$home/bin/lb"
+{ echo "#!$home/bin/python" && cat packaging/entry_point.py; } >"$root$home/bin/lb"
 chmod -R go-w,g-s "$root$home"  # conda-forge's files are meant to be shared by a group.
 find "$root$home" -type f -name '*.so*' -exec chmod 644 {} +
 find "$site_packages" -name '*.so' -exec "${STRIP:-strip}" --strip-unneeded {} + &  # As Debian's tools do.

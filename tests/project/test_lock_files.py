@@ -255,7 +255,7 @@ def test_python_is_installed_only_if_its_conda_pins_are_complete(tmp_path: Path,
     (tmp_path / "plan").write_text(json.dumps({"actions": {"LINK": packages}}))
     script = f'cd {tmp_path}; case "$*" in *--dry-run*) cat plan ;; *--no-deps*) touch installed ;; esac'
     write_programs(tmp_path, {"micromamba": script})
-    code = "from architectures import ARCHITECTURES; ARCHITECTURES['x86_64'].install_python('3.14', 'unused')"
+    code = "from architectures import ARCHITECTURES; ARCHITECTURES['x86_64'].install_python('unused')"
 
     result = subprocess.run(
         [*SCRIPT_PYTHON, "-c", code],

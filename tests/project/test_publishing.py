@@ -145,16 +145,14 @@ def test_wrong_release_is_not_signed(checkout: Path, command: str, message: str)
     assert message in result.stderr
 
 
-@pytest.mark.parametrize("name", ["3.9", "/no/such/python"])
-def test_release_rejects_an_unknown_interpreter_and_keeps_the_previous_files(
-    checkout: Path, name: str
-) -> None:
+def test_release_rejects_another_python_and_keeps_the_previous_files(checkout: Path) -> None:
     before = sorted((checkout / "out/release").iterdir())
+    (checkout / ".python-version").write_text("3.9\n")
 
-    result = shell(f"{sys.executable} packaging/release.py", checkout, RELEASE_PYTHONS=name)
+    result = shell(f"{sys.executable} packaging/release.py", checkout)
 
     assert result.returncode == 1
-    assert f"RELEASE_PYTHONS contains {name}, which is not an interpreter" in result.stderr
+    assert "need Python 3.9, so nothing was built" in result.stderr
     assert sorted((checkout / "out/release").iterdir()) == before != []
 
 

@@ -217,9 +217,9 @@ def test_concurrent_parts_have_their_own_ports_and_logs(checkout: Checkout) -> N
 
 
 def test_steps_are_strict_and_cannot_be_shortened(checkout: Checkout) -> None:
-    (checkout.root / "out/first.sh").write_text('[ "$STRICT$SEED$MAKEFLAGS$RELEASE_PYTHONS" = 1 ]')
+    (checkout.root / "out/first.sh").write_text('[ "$STRICT$SEED$MAKEFLAGS$RELEASE_ARCHITECTURES" = 1 ]')
 
-    _, has_passed = checkout.run(QUALIFY, STRICT="0", SEED="1", MAKEFLAGS="n", RELEASE_PYTHONS="3.14")
+    _, has_passed = checkout.run(QUALIFY, STRICT="0", SEED="1", MAKEFLAGS="n", RELEASE_ARCHITECTURES="x86_64")
 
     assert has_passed
 

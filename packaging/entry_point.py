@@ -1,0 +1,5 @@
+"""Runs the `lb` command. Each package puts the path of its own Python before this text."""
+
+from lb.cli import main
+
+main()
