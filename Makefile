@@ -77,6 +77,7 @@ lint: $(VENV)/.installed-dev
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/codespell
+	$(BIN)/python tools/wording.py
 
 types: $(VENV)/.installed-dev
 	$(BIN)/mypy

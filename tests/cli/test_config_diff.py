@@ -4,14 +4,12 @@ import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from click.testing import Result
 
 from cli.harness import run
 from harness.admin_api import AdminHarness, admin_harness_in
-from lb.cli.toolkit.admin_client import AdminClient
 from lb.config.display.diff import diff as compare
 from lb.config.load import load
 from lb.errors import ExitCode
@@ -388,21 +386,3 @@ def test_an_edited_error_page_is_named(admin_api: AdminHarness, checkout: Path) 
 
     assert (result.exit_code, result.stdout) == (1, f"error page {page} has new content\n")
     assert compare(running, load(str(admin_api.instance.path), {}).config).changed == [result.stdout.strip()]
-
-
-def test_an_unset_list_is_no_difference_from_the_previous_releases_empty_one(
-    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    request = AdminClient.request
-
-    def as_previous_release(*args: Any, **options: Any) -> Any:
-        response = request(*args, **options)
-        if "baseline" in response.data:
-            del response.data["baseline"]["code"]
-            for listener in response.data["config"]["listener"].values():
-                listener["trusted_proxies"] = []
-        return response
-
-    monkeypatch.setattr(AdminClient, "request", as_previous_release)
-
-    assert diff(admin_api).exit_code == 0

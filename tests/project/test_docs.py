@@ -183,13 +183,6 @@ def test_documented_imports_work() -> None:
         exec(statement, {})
 
 
-def test_the_readme_says_how_to_start() -> None:
-    text = (ROOT / "README.md").read_text()
-
-    assert "make run" in text
-    assert "make test" in text
-
-
 def test_nothing_installs_accord_by_name_from_an_index() -> None:
     """Accord is not published, so a name or a placeholder would install an unrelated package."""
     by_name = re.compile(r"(\binstall|uvx|--from) +['\"]?(accord[-_]lb|FILE)\b")

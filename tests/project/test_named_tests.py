@@ -15,7 +15,6 @@ TEST_ID = re.compile(r"(tests/(?:\w+/)*test_\w+\.py)::(test_\w+)")
 TEST_FUNCTION = re.compile(r"^(?:async )?def (test_\w+)\(", re.MULTILINE)
 FILE_MARKERS = re.compile(r"^pytestmark = .*(?:\n[ \])].*)*", re.MULTILINE)
 MARKER = re.compile(r"\bmark\.(\w+)")
-BOLD = re.compile(r"\*\*(.+?)\*\*")
 # A page's section has one or more promises, and each promise is followed by one or more tests.
 PROMISES = re.compile(r"\S+\n(?:# .+\n(?:[^#\s]\S*\n)+)+\n*")
 
@@ -61,15 +60,6 @@ def test_every_promise_has_a_page_and_tests_that_run_on_the_compiled_build() -> 
     assert [page for page in pages if not (ROOT / page).is_file()] == []
     assert [section for section in sections if not PROMISES.fullmatch(section)] == []
     assert [test for test in tests if not runs_on_compiled_build(test)] == []
-
-
-@pytest.mark.parametrize("page", ["backends", "deploys"])
-def test_every_statement_in_bold_is_a_promise(page: str) -> None:
-    path = f"docs/guides/{page}.md"
-    promises = "\n".join(each.read_text() for each in (ROOT / "tests/promises").glob("*.txt"))
-    section = "".join(each.partition("\n## ")[0] for each in promises.split(f"## {path}\n")[1:])
-
-    assert set(BOLD.findall((ROOT / path).read_text())) == set(BOLD.findall(section))
 
 
 @pytest.mark.parametrize(

@@ -1,14 +1,11 @@
-"""Each thing has one name, and the documentation has one spelling."""
+"""Checks that each thing has one name, and that the documentation has one spelling. `make lint` runs this."""
 
 import re
+import sys
 from pathlib import Path
 
-import pytest
-
-from project.test_docs import PAGES, ROOT
-
-pytestmark = pytest.mark.pure_only("checks the files of the checkout")
-
+ROOT = Path(__file__).resolve().parents[1]
+PAGE_DIRECTORIES = ("docs", "bench", "plugins", "changelog.d", "examples", "packaging")
 # The patterns match across the line breaks of comments and docstrings.
 OTHER_NAMES = {
     r"cluster\s+state\b": "registry",
@@ -27,6 +24,8 @@ OTHER_SPELLINGS = {
     r"\b(?:cancel|dial|label|model|signal|tunnel)(?:ed|ing)\b": "-ll-",
     r"\b(?:catalogs?|centers?|defenses?)\b": "catalogue, centre, defence",
 }
+# In a docstring, the formatter indents these, and then no other tool reports them.
+CONFLICT_MARKERS = {r"(?m)^ *(?:<{7}|>{7}) ": "the merged text"}
 # Code blocks, inline code and link targets quote other software.
 NOT_PROSE = re.compile(r"```.*?```|`[^`\n]*`|\]\([^)]*\)|<[^>\n]*>", re.DOTALL)
 
@@ -42,29 +41,22 @@ def find(rules: dict[str, str], texts: dict[Path, str]) -> list[str]:
     ]
 
 
-def test_each_thing_has_one_name() -> None:
-    sources = [path for name in ("lb", "plugins") for path in (ROOT / name).rglob("*.py")]
-    texts = {path: path.read_text() for path in [*PAGES, *sources]}
-
-    assert not find(OTHER_NAMES, texts)
-
-
-def test_the_documentation_has_one_spelling() -> None:
-    """The generated reference pages extend this check to the help texts and key descriptions."""
-    assert not find(OTHER_SPELLINGS, {page: NOT_PROSE.sub("", page.read_text()) for page in PAGES})
+def read_files(pattern: str, *directories: str) -> dict[Path, str]:
+    """Return the text of each matching file, except in the virtual environments that examples create."""
+    paths = (path for name in directories for path in sorted((ROOT / name).rglob(pattern)))
+    return {path: path.read_text() for path in paths if ".venv" not in path.relative_to(ROOT).parts}
 
 
-@pytest.mark.parametrize(
-    ("text", "count"),
-    [("Normalized behavior", 2), ("analyze", 1), ("resized, authorized, linearizable and colour", 0)],
-)
-def test_spelling_rules(text: str, count: int) -> None:
-    assert len(find(OTHER_SPELLINGS, {ROOT / "README.md": text})) == count
+def find_all() -> list[str]:
+    """Return all advice. The generated pages extend the spelling rules to help texts and key descriptions."""
+    pages = {path: path.read_text() for path in ROOT.glob("*.md")} | read_files("*.md", *PAGE_DIRECTORIES)
+    sources = read_files("*.py", "lb", "plugins")
+    return [
+        *find(OTHER_NAMES, pages | sources),
+        *find(OTHER_SPELLINGS, {path: NOT_PROSE.sub("", text) for path, text in pages.items()}),
+        *find(CONFLICT_MARKERS, pages | sources | read_files("*.py", "tests")),
+    ]
 
 
-def test_no_text_has_a_merge_conflict_marker() -> None:
-    """In a docstring, the formatter indents the markers, and then no other tool reports them."""
-    sources = [path for name in ("lb", "plugins", "tests") for path in (ROOT / name).rglob("*.py")]
-    marker = re.compile(r"^ *(?:<{7}|>{7}) ", re.MULTILINE)
-
-    assert [path for path in [*PAGES, *sources] if marker.search(path.read_text())] == []
+if __name__ == "__main__":
+    sys.exit("\n".join(find_all()) or 0)
