@@ -11,7 +11,7 @@ from lb.nginx_import.importer import import_config
 from lb.nginx_import.semantics.report import Severity
 from lb.nginx_import.syntax.parser import parse_config
 
-APP = "proxy_pass http://127.0.0.1:8000;"
+APP = "proxy_pass http://127.0.0.1:8000; proxy_redirect off;"
 PHP = "include fastcgi.conf; fastcgi_pass 127.0.0.1:9000;"
 
 
@@ -64,7 +64,8 @@ def test_a_proxy_with_the_lines_of_certbot_becomes_one_short_site():
         "https_redirect": False,
         "backends": "127.0.0.1:3000",
         "body_max": "1MiB",
-        "plugins": {"use": "redirect", "https": True, "status": 301},
+        "buffer": {"request": "64KiB", "response": "256KiB", "disk": "1GiB"},
+        "plugins": [{"use": "redirect", "https": True, "status": 301}, {"use": "rewrite", "redirects": True}],
     }
     assert config == {"site": {"shop_example": site}}
     assert {each.severity for each in result.remarks} == {Severity.CHANGED}
@@ -186,13 +187,8 @@ def test_lost_directives_are_listed_by_line_without_their_values():
 
 
 def test_a_lost_error_page_shows_the_form_of_its_replacement():
-    _, result = site_of(f"error_page 404 /404.html; location / {{ {APP} }}")
+    _, result = site_of(f"error_page 404 /404.php; location / {{ {APP} }}")
     assert 'error_pages = { 404 = "FILE" }' in result.text
-
-
-def test_media_types_are_listed_only_where_a_location_sets_its_own():
-    _, result = site_of("location /uploads/ {\n types { text/plain html; } }", "types { text/html html; }")
-    assert [each.directive.line for each in result.remarks if each.directive.name == "types"] == [2]
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import pytest
 from lb.nginx_import.importer import import_config
 from lb.nginx_import.syntax.parser import parse_config
 
-APP = "proxy_pass http://127.0.0.1:8000;"
+APP = "proxy_pass http://127.0.0.1:8000; proxy_redirect off;"
 BLOCKED = "map $http_user_agent $blocked { ~BadBot 1; }"
 
 

@@ -8,7 +8,7 @@ from lb.nginx_import.importer import import_config
 from lb.nginx_import.semantics.report import Severity
 from lb.nginx_import.syntax.parser import parse_config
 
-APP = "proxy_pass http://127.0.0.1:8000;"
+APP = "proxy_pass http://127.0.0.1:8000; proxy_redirect off;"
 TLS = "ssl_certificate a.pem; ssl_certificate_key a.key;"
 
 

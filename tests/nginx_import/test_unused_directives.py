@@ -57,7 +57,7 @@ def test_a_closed_server_still_lists_a_second_rule_without_a_translation():
     ],
 )
 def test_the_remark_about_an_unused_directive_names_the_cause(body, name, cause):
-    assert cause in dict(remarks_of(f"server {{ {body} }}"))[name]
+    assert any(cause in reason for each, reason in remarks_of(f"server {{ {body} }}") if each == name)
 
 
 def test_a_server_whose_names_are_taken_is_listed_as_such():

@@ -15,7 +15,7 @@ from lb.nginx_import.translation.drafts import (
     SiteDraft,
     Table,
 )
-from lb.nginx_import.translation.handling import DEFAULT_TIMEOUT_S
+from lb.nginx_import.translation.forwarding import DEFAULT_TIMEOUT_S
 
 NAME_LENGTH_MAX: Final = 24
 _DEFAULT_LISTENERS: Final[dict[str, Table]] = {
@@ -23,6 +23,8 @@ _DEFAULT_LISTENERS: Final[dict[str, Table]] = {
     "https": {"address": ":443", "tls": True},
 }
 _ACCESS_PLUGINS: Final = ("basic_auth", "forward_auth", "ip_filter")
+_ONLY_REPLACEABLE: Final = ("body_max", "upgrade", "replace_errors")  # A route cannot unset these.
+_REDIRECT_CORRECTION: Final = {"use": "rewrite", "redirects": True}  # It changes no request.
 
 
 class Block(NamedTuple):
@@ -99,25 +101,36 @@ class _Layout:
             self._upstreams[repr(pool)] = Block(f"upstream.{name}", pool.settings, pool=pool)
         return self._upstreams[repr(pool)].header.removeprefix("upstream.")
 
-    def _destination(self, handling: Handling) -> Table:
-        pool = handling.pool
+    def _destination(self, handling: Handling, downloads: dict[str, str]) -> Table:
+        """Return a route's settings. `downloads` has the names of the internal routes, by their paths."""
+        pool, settings = handling.pool, dict(handling.settings)
         if pool is None:
-            return dict(handling.settings)
-        if pool.name or self._uses[repr(pool)] > 1:
-            return {"upstream": self._upstream_name(pool), **handling.settings}
-        return {**pool.settings, **handling.settings}
+            return settings
+        if paths := settings.get("x_accel_redirect"):
+            settings["x_accel_redirect"] = [downloads[each] for each in paths if each in downloads]
+        if pool.name or self._uses[repr(pool)] > 1 or "tls" in pool.settings:  # A site has its own `tls`.
+            return {"upstream": self._upstream_name(pool), **settings}
+        return {**pool.settings, **settings}
 
     def _site(self, name: str, site: SiteDraft) -> Iterator[Block]:
         default = next(each for each in site.routes if each.is_default)
-        others = [each for each in site.routes if each is not default]
+        others = [each for each in site.routes if each is not default and not each.handling.is_internal]
         shared = _shared_plugins(default, others)
-        has_body_limit = all("body_max" in each.handling.settings for each in others if each.handling.pool)
+        route_names = _Names()
+        internal = {
+            route_names.new(_route_name([each]), "files"): each
+            for each in site.routes
+            if each.handling.is_internal
+        }
+        downloads = {route.path: f"{name}.{each}" for each, route in internal.items()}
         is_merged = (
             shared == default.handling.plugins
-            and (has_body_limit or "body_max" not in default.handling.settings)
+            and all(_can_inherit(each.handling, default.handling) for each in others)
             and "skip" not in default.confirmations
         )
-        own = self._destination(default.handling) | _confirmations(default, []) if is_merged else {}
+        own = (
+            self._destination(default.handling, downloads) | _confirmations(default, []) if is_merged else {}
+        )
         groups = _merge_alike(others if is_merged else [*others, default])
         skips = [_split_plugins(shared, group[0].handling) for group in groups]
         names = _skip_names(shared, site)
@@ -138,17 +151,19 @@ class _Layout:
         settings = {**self._site_keys(site), **own, "plugins": plugins}
         comment = _comment(default) if is_merged and default.handling.closed_by else site.source.place
         yield Block(f"site.{name}", settings, comment, site=site, routes=(default,) if is_merged else ())
-        route_names = _Names()
         for group, (skipped, rest) in zip(groups, skips, strict=True):
             route = group[0]
             settings = {
                 **_conditions(group),
-                **_without_inherited(self._destination(route.handling), own, route.handling),
+                **_without_inherited(self._destination(route.handling, downloads), own, route.handling),
                 **_confirmations(route, [names[index] for index in skipped]),
                 "plugins": list(map(self._with_upstream_name, rest)),
             }
             header = f"site.{name}.route.{route_names.new(_route_name(group), 'root')}"
             yield Block(header, settings, _comment(route), site=site, routes=tuple(group))
+        for each, route in internal.items():
+            settings = {"path": route.path, **route.handling.settings}
+            yield Block(f"site.{name}.route.{each}", settings, _comment(route), site=site, routes=(route,))
 
     def _site_keys(self, site: SiteDraft) -> Table:
         has_tls = any(each.has_tls for each in site.listeners)
@@ -205,7 +220,8 @@ def _shared_plugins(default: RouteDraft, others: list[RouteDraft]) -> list[Table
         rivals = (
             x for each in others for x in each.handling.plugins if x["use"] == plugin["use"] and x != plugin
         )
-        if others and (plugin["use"] == "rewrite" or (plugin["use"] in _ACCESS_PLUGINS and any(rivals))):
+        is_rewrite = plugin["use"] == "rewrite" and plugin != _REDIRECT_CORRECTION
+        if others and (is_rewrite or (plugin["use"] in _ACCESS_PLUGINS and any(rivals))):
             break
         if others and plugin["use"] == "redirect" and "match" not in plugin:
             break
@@ -287,8 +303,18 @@ def _confirmations(route: RouteDraft, skipped: list[str]) -> Table:
     return {key: list(dict.fromkeys([*each, *route.confirmations.get(key, ())])) for key, each in own.items()}
 
 
+def _can_inherit(route: Handling, site: Handling) -> bool:
+    """Whether a route replaces each setting that it would inherit, and that has an effect on it."""
+    if route.pool and any(key in site.settings and key not in route.settings for key in _ONLY_REPLACEABLE):
+        return False
+    pages = set(site.settings.get("error_pages", ())) - set(route.settings.get("error_pages", ()))
+    respond = route.settings.get("respond")
+    return not pages if respond is None else str(respond["status"]) not in pages or bool(route.closed_by)
+
+
 def _without_inherited(settings: Table, of_site: Table, handling: Handling) -> Table:
     if handling.pool and "response_timeout" in of_site:
         settings.setdefault("response_timeout", f"{DEFAULT_TIMEOUT_S}s")
-    inherited = [key for key in ("body_max", "response_timeout") if settings.get(key) == of_site.get(key)]
+    keys = ("response_timeout", "error_pages", *_ONLY_REPLACEABLE)
+    inherited = [key for key in keys if settings.get(key) == of_site.get(key)]
     return {key: value for key, value in settings.items() if key not in inherited}

@@ -14,7 +14,7 @@ from lb.nginx_import.semantics.conditions import (
     parse_condition,
     row_pattern,
 )
-from lb.nginx_import.semantics.directives import UnknownDirectives, advice_if_harmless, is_needless
+from lb.nginx_import.semantics.directives import UnknownDirectives, is_harmless
 from lb.nginx_import.semantics.filters import HeaderRefusal, header_refusal
 from lb.nginx_import.semantics.locations import (
     PASSES,
@@ -340,7 +340,7 @@ class ServerRules:
         return all(
             each.args[0].lstrip("$").lower() not in self._deciding | {"args"}
             if each.name == "set"
-            else each.name in tolerated or is_needless(each) or advice_if_harmless(each.name)
+            else each.name in tolerated or is_harmless(each)
             for each in block.children
         )
 

@@ -67,18 +67,12 @@ def address_rules(block: Directive) -> AddressRules:
     return AddressRules(allow, deny, others)
 
 
-def translate_access(rules: ServerRules, state: Processing, *, knows_client: bool) -> list[Table] | None:
-    """
-    Return the plugins that admit a request, or None if nobody is admitted.
-
-    `knows_client` is false if Accord could see another client address than nginx does.
-    """
+def translate_access(rules: ServerRules, state: Processing) -> list[Table] | None:
+    """Return the plugins that admit a request, or None if nobody is admitted."""
     directives = rules.report.take(state.scope, "allow", "deny")
     addresses = AddressRules((), (), "")
     if directives and directives[0].parent:
         addresses = address_rules(directives[0].parent)
-    if (addresses.allow or addresses.deny) and not knows_client:
-        raise UntranslatableError(directives[0], "the servers on this port trust different proxies")
     logins = [*_basic_auth(rules, state), *_forward_auth(rules, state)]
     limits = _rate_limits(rules, state)
     if rules.report.setting(state.scope, "satisfy") == "any" and logins:

@@ -2,14 +2,16 @@
 
 from dataclasses import replace
 
-from lb.nginx_import.semantics.report import UntranslatableError
+from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
 from lb.nginx_import.syntax.tree import Directive
 from lb.nginx_import.translation.drafts import Table
 from lb.nginx_import.translation.fallbacks import FileSearch
 from lb.nginx_import.translation.plans import Plan
 
 
-def with_fallback(search: FileSearch, own: Plan, other: Plan, mount: tuple[Table, ...]) -> Plan:
+def with_fallback(
+    search: FileSearch, own: Plan, other: Plan, mount: tuple[Table, ...], report: ImportReport
+) -> Plan:
     """
     Return the plan `own` for files, with the plan `other` for missing ones. Raises UntranslatableError.
 
@@ -17,14 +19,14 @@ def with_fallback(search: FileSearch, own: Plan, other: Plan, mount: tuple[Table
     """
     own = with_checks(search.directive, own, other)
     if other.backend is None:
-        return _with_page(search, own, other, mount)
+        return _with_page_headers(search.directive, _with_page(search, own, other, mount), other, report)
     if other.scripts:
         has_same_path = other.rewrites == mount
     else:
         has_same_path = other.rewrites == own.rewrites and not mount and not search.fallback.startswith("/")
     if not has_same_path:
         raise UntranslatableError(search.directive, "its fallback gets another path than its files")
-    plan = with_backend(own, other)
+    plan = with_backend(search.directive, own, other, report)
     is_fixed = other.scripts is not None and other.scripts.patterns == (f"={other.fallback}",)
     if other.scripts and not is_fixed and search.fallback.startswith("/"):
         script = within_mount(search, mount)
@@ -41,14 +43,15 @@ def with_checks(directive: Directive, own: Plan, other: Plan) -> Plan:
     return replace(own, guards=checks + own.guards)
 
 
-def with_backend(own: Plan, other: Plan) -> Plan:
+def with_backend(directive: Directive, own: Plan, other: Plan, report: ImportReport) -> Plan:
     """Return `own` with the backend of `other`. Only the files keep the Cache-Control of `own`."""
     assert own.files, "internal error: the plan has no files"
-    caching = [each.value for each in own.headers.response if each.is_cache_control]
     rest = tuple(each for each in own.headers.response if not each.is_cache_control)
+    if set(rest) != set(other.headers.response):
+        report.changed(directive, "the files and the backend's responses get the headers of both locations")
     return replace(
         own,
-        files=own.files._replace(cache_control=", ".join(filter(None, (own.files.cache_control, *caching)))),
+        files=own.files._replace(cache_control=", ".join(_caching(own))),
         backend=other.backend,
         fallback=other.fallback,
         headers=replace(other.headers, response=rest).adding(*other.headers.response),
@@ -70,3 +73,21 @@ def _with_page(search: FileSearch, own: Plan, other: Plan, mount: tuple[Table, .
         raise UntranslatableError(search.directive, "its fallback is in another directory")
     page = within_mount(search, mount)
     return replace(own, fallback=page + "index.html" if page.endswith("/") else page)
+
+
+def _with_page_headers(directive: Directive, own: Plan, page: Plan, report: ImportReport) -> Plan:
+    """Add the headers of the fallback page's location. The page must not lose one that protects it."""
+    added = [x for x in page.headers.response if x not in own.headers.response and not x.is_cache_control]
+    if added:
+        report.changed(directive, "the other files get the headers of the fallback page's location too")
+    elif any(each not in page.headers.response for each in own.headers.response):
+        report.changed(directive, "the fallback page gets the headers of this location too")
+    if _caching(page) not in ([], ["no-cache"]):
+        report.changed(directive, "the fallback page is sent with Cache-Control: no-cache")
+    return replace(own, headers=own.headers.adding(*added))
+
+
+def _caching(plan: Plan) -> list[str]:
+    """Return the values of Cache-Control for a plan's files."""
+    added = (each.value for each in plan.headers.response if each.is_cache_control)
+    return [each for each in (plan.files.cache_control if plan.files else "", *added) if each]

@@ -19,6 +19,7 @@ class Directory(NamedTuple):
 
     directory: str
     rewrites: list[Table]
+    source: Directive
 
 
 def find_mount(rules: ServerRules, state: Processing) -> Directory | None:
@@ -35,16 +36,17 @@ def find_mount(rules: ServerRules, state: Processing) -> Directory | None:
         rules.report.changed(directive, f"the relative path is taken to be below {NGINX_PREFIX}")
         path = os.path.join(NGINX_PREFIX, path)
     if directive.name == "root":
-        return Directory(os.path.normpath(path), [])
+        return Directory(os.path.normpath(path), [], directive)
     if prefix.endswith("/") and not path.endswith("/") and modifier != "=":
         raise UntranslatableError(
             directive, "it lacks the location's final slash, so nginx serves other files"
         )
     if modifier == "=" or (os.path.splitext(prefix)[1] and not path.endswith("/")):
         directory, name = os.path.split(path)
-        return Directory(directory, [] if prefix == f"/{name}" else [replace_prefix(prefix, f"/{name}")])
+        rename = [] if prefix == f"/{name}" else [replace_prefix(prefix, f"/{name}")]
+        return Directory(directory, rename, directive)
     strip = [{"use": "rewrite", "strip_prefix": prefix.rstrip("/")}] if prefix != "/" else []
-    return Directory(os.path.normpath(path), strip)
+    return Directory(os.path.normpath(path), strip, directive)
 
 
 def _mount_of_expression(state: Processing, alias: Directive) -> Directory:
@@ -54,4 +56,12 @@ def _mount_of_expression(state: Processing, alias: Directive) -> Directory:
     if not directory.startswith("/") or Variable("request_uri") in value:
         raise UntranslatableError(alias, "its directory depends on the request")
     path = keeping_query(join((f"/{start}", *value[1:])))
-    return Directory(directory, [rewrite_plugin(alias, path, state.variables, len(state.changes))])
+    return Directory(directory, [rewrite_plugin(alias, path, state.variables, len(state.changes))], alias)
+
+
+def file_of(mount: Directory, path: str) -> str | None:
+    """Return the file for one path, or None if the mount needs more than the removal of a prefix."""
+    if any("strip_prefix" not in each for each in mount.rewrites):
+        return None
+    prefix = "".join(each["strip_prefix"] for each in mount.rewrites)
+    return os.path.join(mount.directory, path.removeprefix(prefix).lstrip("/"))

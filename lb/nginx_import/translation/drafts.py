@@ -11,6 +11,11 @@ Table = dict[str, Any]
 CLOSED_RESPONSE: Final = {"status": 503, "body": "This part of the site has not been imported.\n"}
 
 
+def without_empty(table: Table) -> Table:
+    """Return the settings that have a value other than None, False, zero or an empty one."""
+    return {key: value for key, value in table.items() if value}
+
+
 @dataclass(slots=True)
 class PoolDraft:
     """An upstream. `name` is that of nginx's `upstream` block, if there is one."""
@@ -40,6 +45,11 @@ class Handling:
     @property
     def plugins(self) -> list[Table]:
         return [*self.decorations, *self.filters, *self.redirects, *self.guards, *self.rewrites]
+
+    @property
+    def is_internal(self) -> bool:
+        """Whether the route serves only X-Accel-Redirect, and so inherits nothing."""
+        return "internal" in self.settings
 
     @property
     def refuses(self) -> bool:

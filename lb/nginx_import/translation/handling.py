@@ -8,8 +8,8 @@ from lb.nginx_import.semantics.report import UntranslatableError
 from lb.nginx_import.syntax.tree import Directive
 from lb.nginx_import.translation.access import translate_access
 from lb.nginx_import.translation.drafts import Handling, Table
-from lb.nginx_import.translation.forwarding import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S  # noqa: PLC0414
-from lb.nginx_import.translation.headers import compresses, request_rules, response_rules, with_expiry
+from lb.nginx_import.translation.error_pages import with_error_pages
+from lb.nginx_import.translation.headers import compresses, response_rules, with_expiry
 from lb.nginx_import.translation.plans import Plan
 from lb.nginx_import.translation.proxying import translate_proxy
 from lb.nginx_import.translation.responses import fixed_response
@@ -21,24 +21,26 @@ from lb.nginx_import.translation.templates import redirect_plugin, rewrite_plugi
 class HandlingTranslator:
     """Translates the requests of one server. Its methods raise UntranslatableError."""
 
-    def __init__(self, rules: ServerRules, *, knows_client: bool) -> None:
+    def __init__(self, rules: ServerRules) -> None:
         self.rules = rules
         self._report = rules.report
-        self._knows_client = knows_client
 
     def translate(self, state: Processing) -> Handling:
         """Return what a route must do with the requests."""
-        return self.plan(state).handling()
+        return with_error_pages(self, state, self.plan(state)).handling()
+
+    def guards(self, state: Processing) -> tuple[Table, ...] | None:
+        """Return the plugins that admit the requests to their content, or None if none gets there."""
+        guards = None if state.answer else translate_access(self.rules, state)
+        return None if guards is None else tuple(guards)
 
     def plan(self, state: Processing) -> Plan:
         """Follow the requests through nginx's access checks to their content."""
-        guards = (
-            None if state.answer else translate_access(self.rules, state, knows_client=self._knows_client)
-        )
+        guards = self.guards(state)
         if guards is None:
             plan = fixed_response(state, state.answer or Answer(state.location, 403), self._report)
         else:
-            plan = self.content(state, tuple(guards))
+            plan = self.content(state, guards)
         # A refusal counts as protection in Accord only if its route has no redirect.
         tables = [] if plan.refuses and state.location.args not in ((), ("/",)) else state.redirect_tables
         redirects = (
@@ -65,15 +67,18 @@ class HandlingTranslator:
 
     def _forwarded(self, state: Processing, target: Directive, plan: Plan) -> Plan:
         self._report.handled.add(target)
-        request: dict[str, str] = {}
         if target.name == "fastcgi_pass":
             plan = translate_fastcgi(self.rules, state, target, plan)
         elif check := state.scope.first("try_files") or state.if_missing:
             raise UntranslatableError(check, f"a check for files before {target.name} has no translation")
         else:
             plan = translate_proxy(self.rules, state, target, plan)
-            request = request_rules(state, self._report, target.name.replace("pass", "set_header"))
+        for tokens in state.scope.inherited("server_tokens"):
+            if tokens.args == ("off",) and target.name != "fastcgi_pass":
+                self._report.changed(tokens, "a backend's Server header is passed on; see the headers plugin")
         headers = with_expiry(response_rules(state, self._report), state, self._report)
         return replace(
-            plan, headers=replace(headers, request=request), compresses=compresses(state, self._report)
+            plan,
+            headers=replace(headers, request=plan.headers.request),
+            compresses=compresses(state, self._report),
         )

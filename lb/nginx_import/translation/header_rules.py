@@ -4,7 +4,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
-from lb.nginx_import.translation.drafts import Table
+from lb.nginx_import.translation.drafts import Table, without_empty
 
 
 class Statuses(Enum):
@@ -55,15 +55,15 @@ class HeaderRules:
         }
         for_all = self._changes(Statuses.ALL)
         general = {
-            "request": _without_empty(request),
-            "response": _without_empty({"remove": list(self.hidden), **for_all}),
+            "request": without_empty(request),
+            "response": without_empty({"remove": list(self.hidden), **for_all}),
             "errors": bool(for_all),
         }
         successful = self._changes(Statuses.SUCCESSFUL)
         # Responses pass the plugins in reverse order, so a backend's header is hidden before one is added.
         tables = [
-            {"response": successful} if successful else {},
-            _without_empty(general),
+            {"response": successful, "success_only": True} if successful else {},
+            without_empty(general),
         ]
         return [{"use": "headers", **each} for each in tables if each]
 
@@ -79,8 +79,4 @@ class HeaderRules:
         for name, headers in values.items():
             action = "set" if name in replaced else "append"
             changes[action][headers[0].name] = ", ".join(each.value for each in headers)
-        return _without_empty(changes)
-
-
-def _without_empty(table: Table) -> Table:
-    return {key: value for key, value in table.items() if value}
+        return without_empty(changes)

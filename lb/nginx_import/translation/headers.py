@@ -15,7 +15,7 @@ from lb.nginx_import.translation.templates import fill
 # Accord sets these itself. The values are nginx's usual ways to get the same result.
 OWN_REQUEST_HEADERS: Final = {
     "connection": r".*",
-    "upgrade": r".*",
+    "upgrade": r".*",  # `upgrade_protocols` deals with it.
     "content-length": r".*",
     "transfer-encoding": r".*",
     "x-real-ip": r"\$remote_addr",
@@ -64,6 +64,7 @@ def request_rules(state: Processing, report: ImportReport, directive_name: str) 
     """Return the headers for the backend. `Host` is a setting of the upstream instead."""
     rules: dict[str, str] = {}
     copied = identity_headers(state, report) if state.scope.inherited("auth_request") else []
+    copied += [user_header(state, directive_name)]
     for header in report.take(state.scope, directive_name):
         name, text = header.args
         if name.lower() in OWN_REQUEST_HEADERS:
@@ -76,10 +77,37 @@ def request_rules(state: Processing, report: ImportReport, directive_name: str) 
     return rules
 
 
+def user_header(state: Processing, directive_name: str) -> str:
+    """Return the header in which the backend gets the user name that `auth_basic` has checked, or ""."""
+    has_login = any(each.args != ("off",) for each in state.scope.inherited("auth_basic"))
+    headers = state.scope.inherited(directive_name) if has_login else ()
+    return next((each.args[0] for each in headers if each.args[1] == "$remote_user"), "")
+
+
+def upgrade_protocols(state: Processing, report: ImportReport) -> list[str]:
+    """Return the route's `upgrade` list, or an empty one if the default will have to do."""
+    for header in state.scope.inherited("proxy_set_header"):
+        name, text = (each.lower() for each in header.args)
+        if name != "upgrade" or text == "websocket":
+            continue
+        if re.fullmatch(r"[\w.-]+(/[\w.-]+)?", text) and text != "h2c":
+            return [text]
+        report.changed(header, "Accord passes on WebSockets; list the protocols to pass on in upgrade")
+    return []
+
+
+def _added_headers(block: Directive, report: ImportReport) -> list[Directive]:
+    """Return the `add_header` directives that apply in a block."""
+    own, mode = block.find("add_header"), report.setting(block, "add_header_inherit", "on")
+    report.handled.update(own)
+    inherits = mode == "merge" or (mode == "on" and not own)
+    return own + _added_headers(block.parent, report) if inherits and block.parent else own
+
+
 def response_rules(state: Processing, report: ImportReport) -> HeaderRules:
     """Return the headers that a block adds to its responses, and those of a backend that it hides."""
     added: list[ResponseHeader] = []
-    for header in report.take(state.scope, "add_header"):
+    for header in _added_headers(state.scope, report):
         name = header.args[0].lower()
         if name in _FRAMING:
             report.changed(header, "Accord sets this header itself, where it applies")

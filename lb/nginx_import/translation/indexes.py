@@ -3,28 +3,69 @@
 from dataclasses import replace
 from typing import Final
 
-from lb.nginx_import.semantics.locations import PathKind
+from lb.nginx_import.semantics import expressions
+from lb.nginx_import.semantics.conditions import DependsOnPathError
+from lb.nginx_import.semantics.locations import PASSES, PathKind
 from lb.nginx_import.semantics.processing import Processing
+from lb.nginx_import.semantics.report import UntranslatableError
 from lb.nginx_import.translation.combining import with_backend, with_checks
+from lb.nginx_import.translation.headers import cache_control, response_rules
 from lb.nginx_import.translation.plans import Plan, Planner
 
-_INDEXES: Final = ("index.html", "index.htm", "index.php", "index.nginx-debian.html")
+_PAGE: Final = "index.html"
+_SCRIPT: Final = "index.php"
 _ANY_INDEX_SCRIPT: Final = r"~/index\.php$"
 
 
 def with_index(planner: Planner, state: Processing, plan: Plan) -> Plan:
     """Return a plan for files, with what it needs for the indexes of its directories."""
-    report = planner.rules.report
+    report, paths = planner.rules.report, state.variables.paths
     directives = report.take(state.scope, "index")
-    names = [name for each in directives for name in each.args]
-    if any(name not in _INDEXES for name in names):
-        report.changed(directives[0], "Accord uses only index.html and index.php")
-    paths = state.variables.paths
-    if "index.php" not in names or plan.rewrites or paths.kind is PathKind.EXPRESSION:
+    names = [name for each in directives for name in each.args] or [_PAGE]
+    if paths.matches("/$") is False:
         return plan
-    if state.jumps or (paths.kind is PathKind.EXACT and not paths.text.endswith("/")):
-        return plan
-    return _with_index_scripts(planner, state, plan)
+    if any(name not in (_PAGE, _SCRIPT) for name in names):
+        report.changed(directives[0], f"Accord uses only {_PAGE} and {_SCRIPT}")
+    if _SCRIPT in names and not (plan.rewrites or state.jumps or paths.kind is PathKind.EXPRESSION):
+        plan = _with_index_scripts(planner, state, plan)
+    if plan.scripts and _SCRIPT in names and _PAGE in names[: names.index(_SCRIPT)]:
+        report.changed(directives[0], f"in a directory that has both, {_SCRIPT} wins over {_PAGE}")
+    return _with_page_headers(planner, state, plan) if _PAGE in names and not state.jumps else plan
+
+
+def _with_page_headers(planner: Planner, state: Processing, plan: Plan) -> Plan:
+    """Give directories the headers of their page's location. DependsOnPathError gets them a route."""
+    paths, report = state.variables.paths, planner.rules.report
+    base = paths.start.rpartition("/")[0]
+    if paths.kind is PathKind.PREFIX and not paths.text.endswith("/"):
+        base = paths.text
+    own = response_rules(state, report).response, cache_control(state, report)
+    for directory, pattern in ((base, f"^{expressions.escape(base)}/$"), (f"{base}/any", "/$")):
+        is_directory = paths.matches(pattern)
+        page = _page_location(planner, state, f"{directory}/{_PAGE}") if is_directory is not False else None
+        if page is None:
+            continue
+        headers, caching = response_rules(page, report), cache_control(page, report)
+        if (headers.response, caching) == own:
+            continue
+        can_split = paths.kind is PathKind.PREFIX and expressions.confine(pattern, paths.start)[1]
+        if plan.files is None or plan.backend or state.changes or not (is_directory or can_split):
+            report.changed(page.location, "the request for a directory gets its page without these headers")
+        elif is_directory:
+            return replace(plan, headers=headers, files=plan.files._replace(cache_control=caching))
+        else:
+            raise DependsOnPathError(page.location, pattern)
+    return plan
+
+
+def _page_location(planner: Planner, state: Processing, path: str) -> Processing | None:
+    """Return what happens to the request for an index page, if another location serves it as a file."""
+    try:
+        page = planner.rules.redirect_internally(state, state.location, path)
+    except UntranslatableError:
+        return None  # That location is closed, so Accord withholds the page.
+    is_file = not (page.answer or page.changes or page.location.find(*PASSES))
+    return page if is_file and page.location is not state.location else None
 
 
 def _with_index_scripts(planner: Planner, state: Processing, plan: Plan) -> Plan:
@@ -37,7 +78,8 @@ def _with_index_scripts(planner: Planner, state: Processing, plan: Plan) -> Plan
             continue
         if plan.backend is None:
             guarded = with_checks(state.scope.inherited("index")[0], plan, index)
-            plan = replace(with_backend(guarded, index).running(()), fallback=plan.fallback)
+            combined = with_backend(state.scope.inherited("index")[0], guarded, index, planner.rules.report)
+            plan = replace(combined.running(()), fallback=plan.fallback)
         is_same_pool = plan.backend is not None and plan.backend.pool == index.backend.pool
         if not (plan.scripts and is_same_pool and all(each in plan.guards for each in index.guards)):
             return plan

@@ -10,11 +10,12 @@ from lb.nginx_import.semantics.clients import (
     Trust,
     trust_of,
 )
-from lb.nginx_import.semantics.directives import advice_if_harmless, is_needless, reason_for_unknown
+from lb.nginx_import.semantics.directives import advice_if_harmless, is_harmless, reason_for_unknown
 from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
 from lb.nginx_import.semantics.servers import ANY_IPV4, ANY_IPV6, Listen, listens_of
 from lb.nginx_import.syntax.tree import Directive
 from lb.nginx_import.translation.access import address_rules
+from lb.nginx_import.translation.client_limits import client_limits
 from lb.nginx_import.translation.drafts import ListenerDraft, Table
 from lb.nginx_import.translation.pools import translate_pool
 
@@ -90,6 +91,7 @@ def translate_listener(port: Port, report: ImportReport) -> tuple[ListenerDraft,
         settings["trusted_proxies"] = list(dict.fromkeys(each.replace("unix:", "unix") for each in proxies))
         if clients.trust.header not in (FORWARDED_FOR, PROXY_PROTOCOL):
             settings["client_ip_header"] = report.setting(port.default, "real_ip_header", "X-Real-IP")
+    settings |= client_limits(port.servers, report)
     for server in port.servers:
         _report_real_ip(server, clients, report)
     return ListenerDraft(settings, port.listen.directive, port.listen.port), clients
@@ -119,8 +121,8 @@ def translate_stream(stream: Directive, report: ImportReport) -> list[ListenerDr
 def _relay(port: Port, stream: Directive, report: ImportReport) -> Table:
     server = next(iter(port.servers))
     for each in (*stream.children, *server.children):
-        is_known = each.name in ("listen", "proxy_pass", "allow", "deny") or advice_if_harmless(each.name)
-        if not is_known and not is_needless(each):
+        is_known = each.name in ("listen", "proxy_pass", "allow", "deny") or is_harmless(each)
+        if not is_known:
             raise UntranslatableError(each, reason_for_unknown(each))
     target = report.setting(server, "proxy_pass")
     if not target or "$" in target or len(port.servers) > 1 or port.flags & {"ssl", "proxy_protocol"}:

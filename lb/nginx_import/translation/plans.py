@@ -5,7 +5,7 @@ from typing import NamedTuple, Protocol
 
 from lb.nginx_import.semantics.processing import Processing, ServerRules
 from lb.nginx_import.syntax.tree import Directive
-from lb.nginx_import.translation.drafts import Handling, PoolDraft, Table
+from lb.nginx_import.translation.drafts import Handling, PoolDraft, Table, without_empty
 from lb.nginx_import.translation.header_rules import HeaderRules
 
 
@@ -21,7 +21,15 @@ class Files(NamedTuple):
     """The static files of a route."""
 
     directory: str
-    cache_control: str = ""
+    cache_control: str
+    types: dict[str, str]
+
+
+class ErrorPages(NamedTuple):
+    """The file for each status. With `intercepts`, it also replaces a backend's response."""
+
+    files: dict[int, str]
+    intercepts: bool = False
 
 
 class Scripts(NamedTuple):
@@ -40,12 +48,16 @@ class Backend(NamedTuple):
         limits: The route's keys that need an upstream, such as `body_max`.
         scripts: The scripts, if the upstream uses FastCGI.
         host: The Host header, if the upstream's `host_header` cannot express it.
+        corrects_redirects: The backend's own address must not remain in a redirect.
+        user_header: The header for the name that the client has given to `basic_auth`.
     """
 
     pool: PoolDraft
     limits: Table
     scripts: Scripts | None = None
     host: str = ""
+    corrects_redirects: bool = False
+    user_header: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +77,7 @@ class Plan:
     fallback: str = ""
     exposes: tuple[str, ...] = ()
     headers: HeaderRules = field(default_factory=HeaderRules)
+    error_pages: ErrorPages | None = None
     compresses: bool = False
     redirects: tuple[Table, ...] = ()
     guards: tuple[Table, ...] = ()
@@ -88,16 +101,27 @@ class Plan:
 
     def handling(self) -> Handling:
         """Return the settings and the plugins of the route."""
-        host = self.backend.host if self.backend else ""
         return Handling(
             self._settings(),
             self.backend.pool if self.backend else None,
             decorations=[*self.headers.plugins(), *([{"use": "compress"}] if self.compresses else [])],
             redirects=list(self.redirects),
-            guards=list(self.guards),
-            rewrites=[*self.rewrites, *([{"use": "rewrite", "host": host}] if host else [])],
+            guards=self._guards(),
+            rewrites=self._rewrites(),
             rule=self.rule,
         )
+
+    def _guards(self) -> list[Table]:
+        header = without_empty({"user_header": self.backend and self.backend.user_header})
+        return [each | header if each["use"] == "basic_auth" else each for each in self.guards]
+
+    def _rewrites(self) -> list[Table]:
+        plugins = list(self.rewrites)
+        if self.backend is None:
+            return plugins
+        is_corrected = any(each.get("redirects") for each in plugins)
+        last = {"host": self.backend.host, "redirects": self.backend.corrects_redirects and not is_corrected}
+        return [*plugins, {"use": "rewrite", **without_empty(last)}] if any(last.values()) else plugins
 
     def _settings(self) -> Table:
         settings: Table = {}
@@ -110,6 +134,7 @@ class Plan:
             settings["respond"] = {key: value for key, value in respond.items() if value is not None}
         if files := self.files:
             settings |= {"files": files.directory, "cache_control": files.cache_control or None}
+            settings |= without_empty({"types": files.types})
         if self.fallback or self.scripts:
             settings["fallback"] = self.fallback or False
         if scripts := self.scripts:
@@ -120,6 +145,10 @@ class Plan:
             }
         if self.backend:
             settings |= self.backend.limits
+        if pages := self.error_pages:
+            statuses = sorted(pages.files)
+            settings |= without_empty({"error_pages": {str(each): pages.files[each] for each in statuses}})
+            settings |= without_empty({"replace_errors": pages.intercepts and statuses})
         if self.exposes:
             settings["exposes"] = list(self.exposes)
         return settings
@@ -130,5 +159,6 @@ class Planner(Protocol):
 
     rules: ServerRules
 
+    def guards(self, state: Processing) -> tuple[Table, ...] | None: ...
     def plan(self, state: Processing) -> Plan: ...
     def content(self, state: Processing, guards: tuple[Table, ...]) -> Plan: ...

@@ -3,11 +3,14 @@
 import re
 from typing import Final
 
+from lb.config.sections.upstreams import Keepalive
 from lb.nginx_import.semantics.directives import is_needless
 from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
 from lb.nginx_import.syntax.tree import Directive
-from lb.nginx_import.translation.drafts import PoolDraft, Table
+from lb.nginx_import.translation.drafts import PoolDraft, Table, without_empty
+from lb.nginx_import.translation.quantities import count_of, duration_text, seconds_of
 
+_OPTIONS_OF_BACKEND: Final = ("weight", "backup", "down", "drain", "service")
 _HASH_KEY: Final = re.compile(r"\$(http|cookie|arg)_(\w+)")
 _HASH_SOURCES: Final = {"http": "header", "cookie": "cookie", "arg": "query"}
 
@@ -23,17 +26,30 @@ def translate_pool(
         report.handled.add(directive)
         if directive.name == "server":
             settings["backends"].append(_backend(directive, settings, report, has_tls=has_tls))
-        elif directive.name == "least_conn":
-            settings["balance"] = "least_requests"
-        elif directive.name == "random":
-            settings["balance"] = "two_choices" if directive.args else "random"
-        elif directive.name in ("ip_hash", "hash", "sticky"):
-            settings |= {"balance": "hash", "hash_by": _hash_key(directive, report)}
-        elif not is_needless(directive):
-            report.lost(directive, "Accord's upstreams have no such setting")
+        else:
+            settings |= _pool_settings(directive, report)
     if not settings["backends"]:
         raise UntranslatableError(block, "it lists no server")
+    if len(settings["backends"]) > 1:
+        report.changed(block, "its retries and ejections follow Accord's defaults, unless a key sets them")
     return PoolDraft(block.args[0], settings)
+
+
+def _pool_settings(directive: Directive, report: ImportReport) -> Table:
+    """Return the settings for a directive of an `upstream` block, other than `server`."""
+    match directive.name:
+        case "least_conn":
+            return {"balance": "least_requests"}
+        case "random":
+            return {"balance": "two_choices" if directive.args else "random"}
+        case "ip_hash" | "hash" | "sticky":
+            return {"balance": "hash", "hash_by": _hash_key(directive, report)}
+        case "keepalive" | "keepalive_timeout" | "keepalive_requests":
+            return without_empty({"keepalive": _keepalive(directive)})
+        case _:
+            if not is_needless(directive):
+                report.lost(directive, "Accord's upstreams have no such setting")
+            return {}
 
 
 def _backend_address(address: str, *, has_tls: bool) -> str:
@@ -43,21 +59,59 @@ def _backend_address(address: str, *, has_tls: bool) -> str:
 
 
 def _backend(server: Directive, settings: Table, report: ImportReport, *, has_tls: bool) -> Table | str:
-    address = _backend_address(server.args[0], has_tls=has_tls)
     options = dict(each.partition("=")[::2] for each in server.args[1:])
+    address = _backend_address(server.args[0], has_tls=has_tls)
+    if service := options.get("service"):
+        address = f"srv://{service if '.' in service else f'_{service}._tcp'}.{server.args[0]}"
+        settings |= {"tls": {"discovered": True}} if has_tls else {}
+    for name, value in options.items():
+        if name not in _OPTIONS_OF_BACKEND:
+            _add_pool_option(server, name, value, settings, report)
+    weight = 0 if "down" in options or "drain" in options else count_of(options.get("weight", ""))
     backend: Table = {"address": address}
-    if re.fullmatch("[0-9]{1,9}", weight := options.pop("weight", "1")) and weight != "1":
-        backend["weight"] = int(weight)
-    if options.pop("down", None) is not None:
-        backend["weight"] = 0
-    if options.pop("backup", None) is not None:
+    if weight not in (None, 1):
+        backend["weight"] = weight
+    if "backup" in options:
         backend["backup"] = True
-    if re.fullmatch("[1-9][0-9]{0,8}", limit := options.pop("max_conns", "")):
-        settings["limits"] = {"requests_per_backend": int(limit)}
-        report.changed(server, "max_conns applies to all backends of the upstream")
-    if options.keys() - {"resolve"}:
-        report.changed(server, "Accord has its own rules for failing backends; see outlier")
     return backend if len(backend) > 1 else address
+
+
+def _add_pool_option(server: Directive, name: str, value: str, settings: Table, report: ImportReport) -> None:
+    if name == "max_conns" and (limit := count_of(value)) is not None:
+        _share(server, name, settings, {"limits": {"requests_per_backend": limit}} if limit else {}, report)
+    elif name == "slow_start" and (seconds := seconds_of(value)) is not None:
+        _share(server, name, settings, {"slow_start": duration_text(seconds)} if seconds else {}, report)
+    elif name in ("max_fails", "fail_timeout"):
+        report.changed(server, "Accord has its own rules for failing backends; see outlier")
+    elif name == "resolve":
+        report_resolver(server, server.args[0], report)
+    else:
+        report.changed(server, f"its parameter {name} has no translation")
+
+
+def _share(server: Directive, option: str, settings: Table, own: Table, report: ImportReport) -> None:
+    """Add the settings for a server's option, which Accord has only for a whole upstream."""
+    settings |= own
+    written = next(each for each in server.args if each.startswith(f"{option}="))
+    siblings = server.parent.find("server") if server.parent else []
+    if own and any(written not in each.args for each in siblings):
+        report.changed(server, f"{option} applies to all backends of the upstream")
+
+
+def report_resolver(scope: Directive, address: str, report: ImportReport) -> None:
+    """List the `resolver` that nginx asks for an address while it runs."""
+    if re.match(r"(?!unix:)[\w.-]*[a-zA-Z]", address):
+        for resolver in scope.inherited("resolver"):
+            report.changed(resolver, "Accord asks the system's DNS servers, unless you set instance.resolver")
+
+
+def _keepalive(directive: Directive) -> Table:
+    """Return the settings that keep Accord from reusing connections for longer than nginx does."""
+    text = directive.args[0] if directive.args else ""
+    seconds = seconds_of(text) if directive.name == "keepalive_timeout" else None
+    if text == "0" or seconds == 0 or (directive.name, text) == ("keepalive_requests", "1"):
+        return {"idle_max": 0}
+    return {"idle_timeout": duration_text(seconds)} if seconds and seconds < Keepalive().idle_timeout else {}
 
 
 def _hash_key(directive: Directive, report: ImportReport) -> str:

@@ -6,17 +6,21 @@ from typing import Final
 
 from lb.nginx_import.semantics.locations import split_location
 from lb.nginx_import.semantics.processing import Processing, ServerRules
-from lb.nginx_import.semantics.report import UntranslatableError
+from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
 from lb.nginx_import.semantics.values import Value, Variable, join, leading_text, literal
 from lb.nginx_import.syntax.tree import Directive
-from lb.nginx_import.translation.drafts import Table
-from lb.nginx_import.translation.forwarding import route_limits
-from lb.nginx_import.translation.plans import Backend, Plan
-from lb.nginx_import.translation.pools import translate_pool
+from lb.nginx_import.translation.backend_tls import backend_tls
+from lb.nginx_import.translation.drafts import PoolDraft, Table, without_empty
+from lb.nginx_import.translation.forwarding import Forwarding
+from lb.nginx_import.translation.header_rules import HeaderRules
+from lb.nginx_import.translation.headers import request_rules, upgrade_protocols, user_header
+from lb.nginx_import.translation.plans import Plan
+from lb.nginx_import.translation.pools import report_resolver, translate_pool
 from lb.nginx_import.translation.templates import replace_prefix, rewrite_plugin
 
 _URL: Final = re.compile(r"(?:(https?|grpcs?)://)?(unix:[^:]+|[^/?@]+?):?([/?].*)?", re.IGNORECASE)
 _CLIENT_HOST: Final = re.compile(r"\$(http_)?host(:[0-9]+|:\$(server|proxy)_port)?")
+_USUAL_REDIRECTS: Final = (("default",), ("http://", "$scheme://"), ("http://", "https://"))
 _UNCHANGED: Final[tuple[Value, ...]] = (
     (Variable("request_uri"),),
     (Variable("uri"), Variable("is_args"), Variable("args")),
@@ -34,29 +38,61 @@ def translate_proxy(rules: ServerRules, state: Processing, directive: Directive,
     if (url[3] or "").startswith("//") and not url[1]:  # The scheme has been taken for the host.
         reason = "the backend depends on the request" if rest else "nginx does not accept this URL"
         raise UntranslatableError(directive, reason)
-    address, has_tls = url[2], (url[1] or "").lower().endswith("s")
-    pool = translate_pool(
-        address, rules.context.upstreams.get(address.lower()), rules.report, has_tls=has_tls
-    )
-    if has_tls:
-        rules.report.changed(directive, "Accord verifies the backend's certificate; see the upstream's tls")
-    if directive.name == "grpc_pass":
-        pool.settings["protocol"] = "h2"
-    if rules.report.setting(state.scope, "underscores_in_headers") == "on":
+    address, report = url[2], rules.report
+    forwarding = Forwarding(state.scope, directive, report)
+    pool = _pool(rules, forwarding, directive, address, has_tls=(url[1] or "").lower().endswith("s"))
+    if report.setting(state.scope, "underscores_in_headers") == "on":
         pool.settings["underscores_in_headers"] = True
-    uri = join((url[3] or "", *rest))
-    rewrites = plan.rewrites
+    host = _fixed_host(rules, state, directive, address)
+    is_keyword = host in ("backend", "preserve")  # In host_header.
+    if host and not is_keyword:
+        pool.settings["host_header"] = "backend" if pool.settings["backends"] == [host] else host
+    corrects_redirects = _corrects_redirects(state, directive, report)
+    uri, rewrites = join((url[3] or "", *rest)), plan.rewrites
     if "$" in directive.args[0]:
         rewrites = _replace_uri(state, directive, uri, rewrites)
-    elif uri:
-        rewrites += tuple(_replace_location(rules, state, directive, leading_text(uri)))
-    backend = Backend(pool, route_limits(state.scope, directive, rules.report))
-    host = _fixed_host(rules, state, directive, address)
-    if host in ("backend", "preserve"):  # These are keywords in host_header.
-        backend = backend._replace(host=host)
-    elif host:
-        pool.settings["host_header"] = "backend" if pool.settings["backends"] == [host] else host
-    return replace(plan, backend=backend, rewrites=rewrites)
+        report_resolver(state.scope, "" if pool.name else address, report)
+    elif plugin := _replace_location(state, directive, leading_text(uri)):
+        if corrects_redirects and "match" in plugin:
+            report.changed(directive, "the backend's redirects keep its own path")
+        rewrites += (plugin | without_empty({"redirects": corrects_redirects and "match" not in plugin}),)
+    backend, setter = forwarding.backend(pool), f"{forwarding.module}_set_header"
+    backend = backend._replace(
+        limits=backend.limits | without_empty({"upgrade": upgrade_protocols(state, report)}),
+        host=host if is_keyword else "",
+        corrects_redirects=corrects_redirects,
+        user_header=user_header(state, setter),
+    )
+    headers = HeaderRules(request_rules(state, report, setter))
+    return replace(plan, backend=backend, rewrites=rewrites, headers=headers)
+
+
+def _pool(
+    rules: ServerRules, forwarding: Forwarding, directive: Directive, address: str, *, has_tls: bool
+) -> PoolDraft:
+    block = rules.context.upstreams.get(address.lower())
+    pool = translate_pool(address, block, rules.report, has_tls=has_tls)
+    version = forwarding.take("http_version")
+    if directive.name == "grpc_pass" or (version and version.args[0] == "2"):
+        pool.settings["protocol"] = "h2"
+    elif version and version.args[0] != "1.1":
+        rules.report.changed(version, "the backend gets HTTP/1.1")
+    if has_tls and (tls := backend_tls(forwarding, directive, pool.name, rules.context.config.directory)):
+        pool.settings["tls"] = pool.settings.get("tls", {}) | tls
+    return pool
+
+
+def _corrects_redirects(state: Processing, directive: Directive, report: ImportReport) -> bool:
+    """By default, nginx replaces the URL of `proxy_pass` in a redirect, unless that URL has a variable."""
+    if directive.name != "proxy_pass":
+        return False
+    redirects = report.take(state.scope, "proxy_redirect")
+    if any(each.args == ("off",) for each in redirects):
+        return False
+    for each in redirects:
+        if each.args not in _USUAL_REDIRECTS:
+            report.changed(each, "Accord corrects only the backend's address, the prefix and the scheme")
+    return bool(redirects) or "$" not in directive.args[0]
 
 
 def _replace_uri(
@@ -70,20 +106,17 @@ def _replace_uri(
     return (*rewrites, rewrite_plugin(directive, uri, state.variables, len(state.changes)))
 
 
-def _replace_location(rules: ServerRules, state: Processing, directive: Directive, uri: str) -> list[Table]:
+def _replace_location(state: Processing, directive: Directive, uri: str) -> Table | None:
     """Without a variable, the URI replaces the location's prefix, unless `rewrite ... break` has run."""
+    if not uri:
+        return None
     modifier, prefix = split_location(state.location)
     if modifier.startswith("~") or prefix.startswith("@") or directive.parent is not state.location:
         raise UntranslatableError(directive, "nginx does not accept a URI here")
     last = state.changes[-1].directive if state.changes else None
     if uri == prefix or (last and last.args[2:] == ("break",) and state.location in last.scopes()):
-        return []
-    plugin = replace_prefix(prefix, uri)
-    redirects = state.scope.inherited("proxy_redirect")
-    if "match" not in plugin and all(each.args == ("default",) for each in redirects):
-        rules.report.handled.update(redirects)
-        plugin["redirects"] = True
-    return [plugin]
+        return None
+    return replace_prefix(prefix, uri)
 
 
 def _fixed_host(rules: ServerRules, state: Processing, directive: Directive, address: str) -> str:

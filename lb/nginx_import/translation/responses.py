@@ -4,7 +4,7 @@ from lb.nginx_import.semantics.processing import REDIRECT_STATUSES, Answer, Proc
 from lb.nginx_import.semantics.report import ImportReport
 from lb.nginx_import.semantics.values import literal, split_query
 from lb.nginx_import.translation.header_rules import HeaderRules, ResponseHeader, Statuses
-from lb.nginx_import.translation.headers import response_rules
+from lb.nginx_import.translation.headers import response_rules, with_expiry
 from lb.nginx_import.translation.media_types import type_of_fixed_body
 from lb.nginx_import.translation.plans import FixedResponse, Plan
 from lb.nginx_import.translation.templates import redirect_plugin
@@ -15,6 +15,8 @@ def fixed_response(state: Processing, answer: Answer, report: ImportReport) -> P
     if answer.status == 444:
         return Plan(FixedResponse(444), rule=answer.directive)
     headers = response_rules(state, report)
+    if answer.status < 400:
+        headers = with_expiry(headers, state, report)
     text = literal(answer.text)
     if answer.status not in REDIRECT_STATUSES:
         body = _body(state, answer, report)

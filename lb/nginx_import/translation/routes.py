@@ -16,6 +16,7 @@ from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
 from lb.nginx_import.semantics.requests import Origin, RequestClass
 from lb.nginx_import.syntax.tree import Directive
 from lb.nginx_import.translation.detours import with_any_letter_case, withholding_pages
+from lb.nginx_import.translation.downloads import with_downloads
 from lb.nginx_import.translation.drafts import Handling, RouteDraft, closed_handling
 from lb.nginx_import.translation.handling import HandlingTranslator
 from lb.nginx_import.translation.header_filters import header_filters
@@ -34,7 +35,8 @@ class _Section(NamedTuple):
 
 def translate_routes(rules: ServerRules, origin: Origin) -> list[RouteDraft]:
     """Return the routes of a server. Raises UntranslatableError if none of its requests can be translated."""
-    sections = _Sections(rules, origin, HandlingTranslator(rules, knows_client=True)).find()
+    translator = HandlingTranslator(rules)
+    sections = _Sections(rules, origin, translator).find()
     directories = [each for each in sections if each.paths.kind is PathKind.PREFIX]
     sections = [_without_detours(each, directories, rules.report) for each in sections]
     exact = {each.paths.text for each in sections if each.paths.kind is PathKind.EXACT}
@@ -46,11 +48,12 @@ def translate_routes(rules: ServerRules, origin: Origin) -> list[RouteDraft]:
             earlier.append(section.paths)
         ranked.setdefault(path, section)
     priorities = _priorities([path for path in ranked if path.startswith("~")])
-    return [
+    routes = [
         RouteDraft(path, _mounted(each.handling, path), section.source, *each[:2], priorities.get(path, 0))
         for path, section in ranked.items()
         for each in section.variants
     ]
+    return with_downloads(translator, origin, routes)
 
 
 def _without_detours(section: _Section, directories: list[_Section], report: ImportReport) -> _Section:

@@ -1,4 +1,4 @@
-"""Translates `fastcgi_pass`: the upstream, the scripts that may run, and their variables."""
+"""Translates `fastcgi_pass`: the upstream, and the scripts that may run."""
 
 import os
 import re
@@ -8,25 +8,20 @@ from typing import Final
 from lb.nginx_import.semantics.locations import PathKind, split_location
 from lb.nginx_import.semantics.processing import Processing, ServerRules
 from lb.nginx_import.semantics.report import UntranslatableError
-from lb.nginx_import.semantics.values import Variable, literal, split_query
+from lb.nginx_import.semantics.values import Variable, split_query
 from lb.nginx_import.syntax.tree import Directive
 from lb.nginx_import.translation.directories import Directory, find_mount
 from lb.nginx_import.translation.fallbacks import file_search
-from lb.nginx_import.translation.forwarding import route_limits
-from lb.nginx_import.translation.plans import Backend, Files, Plan, Scripts
+from lb.nginx_import.translation.forwarding import Forwarding
+from lb.nginx_import.translation.plans import Files, Plan, Scripts
 from lb.nginx_import.translation.pools import translate_pool
+from lb.nginx_import.translation.script_variables import script_environment
 
 _SCRIPT_FILENAME: Final = re.compile(
     r"(\$document_root|\$realpath_root|/[^$]*?)/?(\$fastcgi_script_name|/[^/$]+)"
 )
 _SCRIPT_EXTENSIONS: Final = re.compile(r"\.\((?:\?:)?(?:(?:php[0-9]?|phtml|phar)\|?)+\)")
 _OTHER_CHOICE: Final = re.compile(r"\((?:(?!php)[^()|])*\|(?:(?!php)[^()])*\)")
-# Accord sets these variables itself.
-_CGI_VARIABLES: Final = re.compile(
-    r"SCRIPT_(FILE)?NAME|QUERY_STRING|REQUEST_(METHOD|URI|SCHEME)|CONTENT_(TYPE|LENGTH)|DOCUMENT_(URI|ROOT)"
-    r"|SERVER_(PROTOCOL|SOFTWARE|ADDR|PORT|NAME)|HTTPS|PATH_(INFO|TRANSLATED)|GATEWAY_INTERFACE"
-    r"|REMOTE_(ADDR|PORT|USER)|REDIRECT_STATUS|HTTP_(PROXY|HOST|AUTHORIZATION)"
-)
 
 
 def translate_fastcgi(rules: ServerRules, state: Processing, directive: Directive, plan: Plan) -> Plan:
@@ -64,8 +59,8 @@ def _with_scripts(rules: ServerRules, state: Processing, directive: Directive, p
         pattern = "~" + state.only_scripts
     elif paths.kind is PathKind.EXACT and paths.text.endswith(".php"):
         pattern = f"={paths.text}"
-    scripts = Scripts(root, (pattern,), _environment(rules, state, parameters))
-    backend = Backend(pool, route_limits(state.scope, directive, rules.report), scripts)
+    scripts = Scripts(root, (pattern,), script_environment(state, parameters, root, rules.report))
+    backend = Forwarding(state.scope, directive, rules.report).backend(pool)._replace(scripts=scripts)
     files = None if script else _checked_files(state, directive, mount)
     return replace(plan, backend=backend, files=files, fallback=script)
 
@@ -78,7 +73,7 @@ def _checked_files(state: Processing, directive: Directive, mount: Directory | N
         raise UntranslatableError(
             directive, "a check for files is translated only in a location for .php files"
         )
-    return Files(mount.directory)
+    return Files(mount.directory, "", {})
 
 
 def _matches_only_scripts(location: Directive) -> bool:
@@ -107,19 +102,3 @@ def _script_filename(
     if mount is None:
         raise UntranslatableError(directive, "it has no root, so the directory of the scripts is unknown")
     return mount.directory, script
-
-
-def _environment(rules: ServerRules, state: Processing, parameters: dict[str, Directive]) -> dict[str, str]:
-    environment: dict[str, str] = {}
-    for name, parameter in parameters.items():
-        text = literal(state.variables.loose_value(parameter.args[1]))
-        if _CGI_VARIABLES.fullmatch(name):
-            if text and name in ("HTTPS", "SCRIPT_NAME", "SERVER_PORT", "REMOTE_USER"):
-                rules.report.changed(parameter, "Accord sets this variable itself")
-        elif text is not None:
-            environment[name] = text
-        elif name.startswith("HTTP_") and parameter.args[1].lower() != f"${name.lower()}":
-            raise UntranslatableError(parameter, "without this value, a client could forge the variable")
-        else:
-            rules.report.lost(parameter, "fastcgi.env has only fixed values")
-    return environment

@@ -9,6 +9,7 @@ from lb.nginx_import.semantics.processing import ConfigContext, ServerRules
 from lb.nginx_import.semantics.report import UntranslatableError
 from lb.nginx_import.semantics.requests import Origin
 from lb.nginx_import.syntax.tree import Directive, NginxConfig
+from lb.nginx_import.translation.client_limits import report_default_timeouts
 from lb.nginx_import.translation.drafts import (
     ConfigDraft,
     Handling,
@@ -38,6 +39,7 @@ def translate_config(config: NginxConfig) -> ConfigDraft:
             if server := names.server_for(host):
                 origin = Origin(host, "https" if listener.has_tls else "http", port.listen.port, clients)
                 hosts.append(VirtualHost(host, listener, server, translator.routes(server, origin)))
+    report_default_timeouts(config.http, context.report)
     for stream in config.root.find("stream"):
         listeners += translate_stream(stream, context.report)
     return ConfigDraft(listeners, _group(without_covered_names(hosts), context), context.report)

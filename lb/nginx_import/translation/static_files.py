@@ -11,7 +11,7 @@ from lb.nginx_import.translation.directories import find_mount
 from lb.nginx_import.translation.fallbacks import FileSearch, file_search
 from lb.nginx_import.translation.headers import cache_control, compresses, response_rules
 from lb.nginx_import.translation.indexes import with_index
-from lb.nginx_import.translation.media_types import report_type_of_files
+from lb.nginx_import.translation.media_types import report_type_of_files, types_of_files
 from lb.nginx_import.translation.plans import Files, Plan, Planner
 from lb.nginx_import.translation.responses import fixed_response
 from lb.nginx_import.translation.templates import rewrite_plugin
@@ -28,9 +28,10 @@ def translate_files(planner: Planner, state: Processing, plan: Plan) -> Plan:
         page = rewrite_plugin(search.directive, (search.fallback,), state.variables, 0)
         plan, search = replace(plan, rewrites=(page,)), FileSearch(search.directive, has_index=False)
     report_type_of_files(state, report)
+    report.changed(mount.source, "a symlink that leaves the directory gets 404; see external_symlinks")
     plan = replace(
         plan,
-        files=Files(mount.directory, cache_control(state, report)),
+        files=Files(mount.directory, cache_control(state, report), types_of_files(rules, state)),
         rewrites=(*plan.rewrites, *mount.rewrites),
         headers=response_rules(state, report),
         compresses=compresses(state, report),
@@ -40,7 +41,8 @@ def translate_files(planner: Planner, state: Processing, plan: Plan) -> Plan:
             raise UntranslatableError(search.directive, "its fallback is a fixed response or a redirect")
         return _without_files(rules, state, search, plan, other)
     if other is not None and not other.refuses:
-        plan = _exposing_fallback(rules, search, with_fallback(search, plan, other, tuple(mount.rewrites)))
+        plan = with_fallback(search, plan, other, tuple(mount.rewrites), report)
+        plan = _exposing_fallback(rules, search, plan)
     elif search.fallback and not search.is_redirect and search.fallback.endswith((".html", ".htm")):
         plan = replace(plan, fallback=within_mount(search, tuple(mount.rewrites)))
     return with_index(planner, state, plan) if search.has_index else plan
