@@ -163,3 +163,10 @@ def test_an_auth_request_that_the_server_rewrites_is_closed():
     locations = f"location / {{ {APP} }} location /videos {{ auth_request /session; {APP} }}"
     site, _ = site_of(f"rewrite ^/session$ /check; {locations}")
     assert site["route"]["videos"]["respond"]["status"] == 503
+
+
+def test_a_route_with_request_headers_of_its_own_keeps_the_response_headers_of_the_site():
+    site, _ = site_of(f"add_header X-All yes always; {CRAWLERS} location / {{ {APP} }} {OWN_HEADERS}")
+    route = site["route"]["x"]
+    assert "skip" not in route
+    assert {"use": "headers", "request": {"set": {"X-Prefix": "/x"}}} in as_list(route["plugins"])

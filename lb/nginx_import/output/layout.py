@@ -240,7 +240,9 @@ def _split_plugins(shared: list[Table], handling: Handling) -> tuple[list[int], 
                 continue
         if rest and rest[0] == plugin:
             rest.pop(0)
-        elif plugin in rest and (plugin["use"] == "compress" or _is_next_rule(plugin, rest, handling)):
+        elif rest and plugin["use"] == "headers" and plugin == _for_responses(rest[0]):
+            rest[0] = {"use": "headers", "request": rest[0]["request"]}
+        elif plugin in rest and (plugin["use"] == "compress" or _is_next_rule(plugin, rest)):
             rest.remove(plugin)
         elif not _is_idle(plugin, handling):
             skipped.append(index)
@@ -254,9 +256,9 @@ def _is_rule(plugin: Table) -> bool:
     )
 
 
-def _is_next_rule(plugin: Table, rest: list[Table], handling: Handling) -> bool:
+def _is_next_rule(plugin: Table, rest: list[Table]) -> bool:
     """Whether a rule can run on the site, because only the route's headers and compression precede it."""
-    return _is_rule(plugin) and plugin == next(each for each in rest if each not in handling.decorations)
+    return _is_rule(plugin) and plugin == next(x for x in rest if x["use"] not in ("headers", "compress"))
 
 
 def _is_idle(plugin: Table, handling: Handling) -> bool:
