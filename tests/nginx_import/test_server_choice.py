@@ -152,3 +152,18 @@ def test_only_the_server_that_trusts_a_proxy_is_closed_if_servers_disagree():
     rules = f"location / {{ allow 192.0.2.0/24; deny all; {APP} }}"
     config, _ = imported(server("80", "a.example", TRUST + rules) + server("80", "b.example", rules))
     assert ["respond" in each for each in config["site"].values()] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("parameter", "is_closed"),
+    [
+        ("HTTP_X_REAL_IP $remote_addr", False),
+        ("HTTP_X_FORWARDED_FOR $proxy_add_x_forwarded_for", False),
+        ("HTTP_X_FORWARDED_PROTO $scheme", False),
+        ("HTTP_X_CLIENT $remote_addr", True),
+    ],
+)
+def test_a_script_needs_no_parameter_for_the_forwarding_headers(parameter, is_closed):
+    php = f"include fastcgi.conf; fastcgi_param {parameter}; fastcgi_pass 127.0.0.1:9000;"
+    _, result = imported(server("80", "_", f"root /srv; location ~ \\.php$ {{ {php} }}"))
+    assert result.closes_routes == is_closed

@@ -7,6 +7,7 @@ from lb.nginx_import.semantics.processing import Processing
 from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
 from lb.nginx_import.semantics.values import Variable, literal
 from lb.nginx_import.syntax.tree import Directive
+from lb.nginx_import.translation.headers import OWN_REQUEST_HEADERS
 
 # Accord sets these variables itself. The values are nginx's usual ways to get the same result.
 _OWN_VARIABLES: Final = {
@@ -35,6 +36,10 @@ _OWN_VARIABLES: Final = {
     "REDIRECT_STATUS": r"200",
     "HTTP_PROXY": r"",
     "HTTP_HOST": r"\$(http_)?host(\$is_request_port\$request_port)?",
+    **{
+        "HTTP_" + name.upper().replace("-", "_"): OWN_REQUEST_HEADERS[name]
+        for name in ("x-real-ip", "x-forwarded-for", "x-forwarded-proto", "x-forwarded-host")
+    },
 }
 # fastcgi.env refuses these.
 _RESERVED: Final = ("DOCUMENT_ROOT", "PATH_TRANSLATED", "CONTENT_LENGTH")
