@@ -12,7 +12,7 @@ from lb.admin import api_types as api
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.middleware import query_flag
-from lb.admin.stats.backend_status import DRAINED, StatusReader, primary_dict
+from lb.admin.stats.backend_status import DRAINED, BackendStatus, StatusReader, primary_dict
 from lb.admin.stats.recent_stats import TrafficStats
 from lb.admin.stats.served_backends import served_entry
 from lb.cluster.log.status import ClusterStatus
@@ -165,7 +165,7 @@ def canonical_backend_key(text: str) -> str:
         return text
 
 
-def instance_status_dict(instance: ControllerApi, cluster: ClusterStatus) -> api.InstanceSummary:
+def instance_status_dict(instance: ControllerApi) -> api.InstanceSummary:
     """Return the instance status, without the cluster and the traffic statistics."""
     status, differences = instance.status(), instance.backend_differences()
     unready = instance.not_ready_reason()
@@ -196,7 +196,6 @@ def instance_status_dict(instance: ControllerApi, cluster: ClusterStatus) -> api
             "changed_at_runtime": list(differences.changed_at_runtime),
         },
         "workers": [cast("api.Worker", asdict(each)) for each in status.workers],
-        "member_problems": cluster.other_instances_problems(status.name),
         "forced": [
             {"upstream": upstream, "backend": key, "to": to}
             for upstream, keys in instance.forced().items()
@@ -298,23 +297,43 @@ def backend_dict(
     in_flight = int(reading.total("lb_backend_requests_in_flight", **labels))
     is_idle = not in_flight and stats.covers(len(instance.store.registry.members))
     status = statuses.status(backend, problem, is_idle=is_idle)
-    data: api.Backend = {
-        "address": backend.address,
+    errors = reading.total("lb_backend_errors_total", **labels)
+    errors += reading.total("lb_backend_requests_total", **labels, code="5xx")
+    return {
+        # mypy demands that this also has the optional keys of the result.
+        **common_backend_fields(statuses, backend, status),  # type: ignore[typeddict-item]
         "name": backend.name,
+        "set_by": {
+            name: to_full_dict(statuses.change_of(backend, name)) for name in backend.exceptional_fields
+        },
+        "labels": dict(backend.labels),
+        "last_check": status.last_check,
+        "in_flight": in_flight,
+        "requests": int(reading.total("lb_backend_requests_total", **labels)),
+        "errors": int(errors),
+        "latency_ms": stats.figures.backend_latency(upstream, backend.key),
+        # At revision 0, the backend comes from the config file and is not in the registry yet.
+        "changed": to_full_dict(backend.changed) if backend.revision else None,
+        "endpoints": statuses.endpoint_dicts(backend),
+    }
+
+
+def common_backend_fields(
+    statuses: StatusReader, backend: BackendEntry, status: BackendStatus
+) -> api.BackendFacts:
+    """Return the fields that `backend_dict` shares with a row of the overview."""
+    data: api.BackendFacts = {
+        "address": backend.address,
         "weight": backend.weight,
         "state": backend.state.value,
         "until": backend.until,
         "temporary": list(backend.revert_to),
         "ends": backend.ends,
-        "set_by": {
-            name: to_full_dict(statuses.change_of(backend, name)) for name in backend.exceptional_fields
-        },
         "out_of_service": statuses.place_of(backend) or None,
         "backup": backend.backup,
         "ttl": backend.ttl,
         "suspect": backend.suspect,
         "source": backend.source.value,
-        "labels": dict(backend.labels),
         "revision": backend.revision,
         "usable": status.usable,
         "reason": status.reason,
@@ -323,19 +342,8 @@ def backend_dict(
         "replaced": status.replaced,
         "version": status.version,
         "drained": status.state == DRAINED,
-        "forced": instance.forced().get(upstream, {}).get(backend.key),
-        "last_check": status.last_check,
-        "in_flight": in_flight,
-        "requests": int(reading.total("lb_backend_requests_total", **labels)),
-        "errors": int(
-            reading.total("lb_backend_errors_total", **labels)
-            + reading.total("lb_backend_requests_total", **labels, code="5xx")
-        ),
-        "latency_ms": stats.figures.backend_latency(upstream, backend.key),
-        # At revision 0, the backend comes from the config file and is not in the registry yet.
-        "changed": to_full_dict(backend.changed) if backend.revision else None,
+        "forced": statuses.forced.get(backend.key),
         "zones": statuses.zones(backend),
-        "endpoints": statuses.endpoint_dicts(backend),
     }
     if status.role:
         data["role"] = status.role

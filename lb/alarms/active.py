@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable
+from math import inf
 from typing import Final, NamedTuple
 
 from lb.admin import api_types as api
@@ -9,6 +10,7 @@ from lb.alarms.fair_order import in_fair_order
 from lb.telemetry.alarm_kinds import ALARMS, GLITCH_S, SEVERITIES, TRANSITION_S, Severity, upstream_of
 
 SUBJECTS_MAX: Final = 2_000  # Alarms of one name. The oldest of each upstream are kept.
+LISTED_MAX: Final = 50  # Alarms of one name in a response, or in the log lines of one refresh.
 
 
 class Finding(NamedTuple):
@@ -22,6 +24,9 @@ class Finding(NamedTuple):
         detail: A phrase for notifications. It must not quote a client, a backend, an error or a file.
         delay_s: Replaces the kind's delay, if it is longer.
         lowered_to: Replaces the kind's severity. See `lb.alarms.severity`.
+        notes: Further lines for `lb status`.
+        common_text: The description without its subject. Findings with the same one are listed together.
+        deadline: The Unix time at which clients begin to suffer. The earliest is listed first.
     """
 
     name: str
@@ -30,6 +35,9 @@ class Finding(NamedTuple):
     detail: str = ""
     delay_s: float = 0.0
     lowered_to: Severity | None = None
+    notes: tuple[str, ...] = ()
+    common_text: str = ""
+    deadline: float = inf
 
     @property
     def severity(self) -> Severity:
@@ -89,3 +97,14 @@ def update_alarms(known: ActiveAlarms, findings: Iterable[Finding], now: float, 
             before = known.get(key)
             alarms[key] = before._replace(finding=finding) if before else ActiveAlarm(finding, wall, now)
     return alarms
+
+
+def first_of_each_name(alarms: Iterable[ActiveAlarm]) -> list[ActiveAlarm]:
+    """Return the first `LISTED_MAX` alarms of each name."""
+    counts = Counter[str]()
+    listed = []
+    for each in alarms:
+        counts[each.finding.name] += 1
+        if counts[each.finding.name] <= LISTED_MAX:
+            listed.append(each)
+    return listed

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from time import monotonic
+from typing import Final
 
 from lb.admin.controller_api import ControllerApi, PrimaryState
 from lb.admin.stats.backend_comparison import BackendKey, BackendTraffic
@@ -24,6 +25,8 @@ from lb.model import FOLLOW, STOP, Health, State
 from lb.registry.deploys import DeployStage
 from lb.support.wall_clock import wall_time
 from lb.telemetry.alarm_kinds import PLANNED_WORK_S
+
+SUSPECTS_NAMED_MAX: Final = 10
 
 
 def backend_findings(
@@ -51,10 +54,8 @@ def backend_findings(
         for key, backend in backends.items():
             subject = f"{name}/{key}"
             status = statuses[key]
-            if key in forced:
-                yield Finding("backend-forced", subject, f"backend {subject} is forced {forced[key]}")
-                if forced[key] == DOWN or (name, key) not in problems:
-                    continue
+            if key in forced and (forced[key] == DOWN or (name, key) not in problems):
+                continue
             if status.reason and backend.state is State.ACTIVE and backend.weight:
                 alarm, detail = _classify(status, faults.get((name, key)))
                 if alarm == "backend-failing":
@@ -72,9 +73,23 @@ def backend_findings(
                 served_by=served_by.get(name, ()),
                 wall_offset=wall_offset,
             )
-        if expired := sum(each.suspect for each in backends.values()):
-            text = f"upstream {name} still uses backends whose lease has expired: {expired}"
-            yield Finding("leases-expired", name, text)
+
+
+def registry_findings(instance: ControllerApi) -> Iterator[Finding]:
+    """Yield the overrides and the expired leases, which are cheap enough to find for every query."""
+    for name, forced in instance.forced().items():
+        for key, to in forced.items():
+            text = f"backend {name}/{key} is forced {to} on this instance only"
+            yield Finding("backend-forced", f"{name}/{key}", text)
+    for name, entry in instance.store.registry.upstreams.items():
+        expired = [key for key, each in entry.backends.items() if each.suspect]
+        if expired and name in instance.config.upstream:
+            text = f"upstream {name} still uses backends whose lease has expired: {len(expired)}"
+            note = (
+                f"{', '.join(expired[:SUSPECTS_NAMED_MAX])}: too many leases expired together, so these"
+                " backends are removed one at a time while other leases are being renewed"
+            )
+            yield Finding("leases-expired", name, text, notes=(note,))
 
 
 def _serving_tiers(stats: TrafficStats) -> dict[str, list[str]]:

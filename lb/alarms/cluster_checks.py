@@ -6,6 +6,7 @@ from typing import Final
 from lb.alarms.active import Finding
 from lb.cluster.log.registry_store import DISK_HUNG
 from lb.cluster.log.status import ClusterStatus
+from lb.support.duration import format_short_duration
 
 CLUSTER: Final = "cluster"  # The subject of an alarm about all members.
 # The disk counts as slow if every recent cluster log write took this long. A few ms is normal.
@@ -15,6 +16,12 @@ STATE_CAUSES: Final = {
     "removed": "it was removed",
     "damaged": "its copy of the cluster log is damaged",
     "halted": "it has stopped applying the cluster's changes",
+}
+STATE_HEADLINES: Final = {
+    "removed": "REMOVED FROM THE CLUSTER",
+    "damaged": "WRITE-AHEAD LOG IS DAMAGED",
+    "halted": "STOPPED APPLYING CLUSTER CHANGES",
+    "forming": "not joined to the cluster",
 }
 
 
@@ -46,10 +53,21 @@ def cluster_findings(cluster: ClusterStatus, own_name: str) -> Iterator[Finding]
 def _contact_findings(cluster: ClusterStatus, own_name: str) -> Iterator[Finding]:
     if cluster.state != "ok" or not cluster.quorum:
         text = f"this instance is not part of a quorum: {cluster.detail or cluster.state}"
-        yield Finding("no-quorum", own_name, text, _describe_lost_quorum(cluster, own_name))
+        notes = _describe_routing(cluster), "run `lb cluster status` to see what to do"
+        yield Finding("no-quorum", own_name, text, _describe_lost_quorum(cluster, own_name), notes=notes)
     if cluster.state in ("ok", "no-quorum"):  # In the other states, it does not poll the members.
         yield from _member_findings(cluster)
         yield from _virtual_address_findings(cluster)
+
+
+def _describe_routing(cluster: ClusterStatus) -> str:
+    if cluster.state == "forming" and not cluster.revision:
+        return "not in a cluster yet: routing with the backends in the config file"
+    age = format_short_duration(cluster.age_s) if cluster.age_s >= 1 else "less than 1s"
+    return (
+        f"{STATE_HEADLINES.get(cluster.state, 'NO QUORUM')}: routing with the LAST KNOWN backends,"
+        f" last confirmed {age} ago; writes are refused"
+    )
 
 
 def _describe_lost_quorum(cluster: ClusterStatus, own_name: str) -> str:
@@ -69,13 +87,19 @@ def _describe_lost_quorum(cluster: ClusterStatus, own_name: str) -> str:
 def _member_findings(cluster: ClusterStatus) -> Iterator[Finding]:
     for each in cluster.members:
         if each.stopped:
-            text = f"member {each.name} was stopped; start it, or run `lb cluster remove {each.name}`"
-            yield Finding("member-stopped", each.name, text)
+            alarm, text = "member-stopped", "member {0} was stopped; start it, or run `lb cluster remove {0}`"
         elif not each.live and (each.is_unresponsive or each.last_contact_ms is None):
-            text = f"member {each.name} does not respond; see `lb cluster status`"
-            yield Finding("member-down", each.name, text)
+            alarm, text = "member-down", "member {0} does not respond; see `lb cluster status`"
+        else:
+            continue
+        yield Finding(alarm, each.name, text.format(each.name), common_text=text.format("NAME"))
+    yield from missing_member_findings(cluster)
+
+
+def missing_member_findings(cluster: ClusterStatus) -> Iterator[Finding]:
+    """Yield a finding for each instance that is in `cluster.members`, but is not a member."""
     for name, advice in cluster.non_members.items():
-        yield Finding("member-missing", name, f"{name}: {advice}")
+        yield Finding("member-missing", name, f"{name}: {advice}", common_text=advice)
 
 
 def _virtual_address_findings(cluster: ClusterStatus) -> Iterator[Finding]:

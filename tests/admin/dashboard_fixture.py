@@ -7,6 +7,8 @@ from typing import Any
 
 from lb.admin.stats.traffic_rates import COLUMNS, POINT_INTERVAL_S, POINTS_MAX
 from lb.alarms.active import ActiveAlarm, Finding
+from lb.alarms.problem_list import list_problems
+from lb.cluster.log.status import ClusterStatus, MemberStatus
 from lb.support.json_types import JsonDict
 
 NOW = time.time()
@@ -83,6 +85,7 @@ def backend(key: str, address: str, requests_per_s: float, **more: Any) -> JsonD
         "reason": "",
         "health": "healthy",
         "ejected": False,
+        "replaced": False,
         "check": {"ok": True, "reason": "status 200"},
         "since": NOW - 86_000,
         "down_s": 0.0,
@@ -323,10 +326,8 @@ def overview() -> JsonDict:
             "slowdowns": [],
             "problem_backends": [],
         },
-        "alarms": [],
-        "member_alarms": [],
+        "problems": [],
         "usage": [],
-        "member_problems": [],
         "listeners": [
             listener("web", "0.0.0.0:80", 31, 12.1),
             listener("secure", "0.0.0.0:443", 2183, 1050.8),
@@ -436,9 +437,15 @@ def exchange(seconds_ago: float, path: str, status: int, end: str, **more: Any) 
     }
 
 
-def alarm(name: str, subject: str, text: str) -> JsonDict:
-    """An active alarm."""
-    return dict(ActiveAlarm(Finding(name, subject, text), NOW, 0.0).to_dict())
+def problems(*own: tuple[str, str, str], elsewhere=None, traffic=()) -> list[Any]:
+    """The list for the alarms of lb-1, each as (name, subject, text), those of lb-2 and the traffic's."""
+    alarms = [ActiveAlarm(Finding(*each), NOW, 0.0) for each in own]
+    cluster = ClusterStatus(
+        *("id", "leader", "lb-1", 1, 1, 1, 1, True, "ok"),
+        members=(MemberStatus("lb-2", "", "voter", 2),),
+        alarm_subjects={"lb-2": elsewhere or {}},
+    )
+    return list_problems("lb-1", alarms, [Finding(*each) for each in traffic], cluster)["problems"]
 
 
 def exchanges() -> JsonDict:

@@ -57,12 +57,14 @@ def test_one_member_reports_the_problems_of_the_others(admin_api: AdminHarness) 
         cluster.add_fake_member(name)
         cluster.members[-1] = replace(cluster.members[-1], alarms=alarms)
     cluster.members[0] = replace(cluster.members[0], alarms={"log-dropped": "its own"})
-    cluster.more = {"non_members": {"d": "it was removed"}}
+    reported = {"b": {"disk-full": {"b": "no room on its disk"}}}
+    cluster.more = {"non_members": {"d": "it was removed"}, "alarm_subjects": reported}
 
     shown = run("status", admin_api=admin_api).stdout
     cluster_output = run("cluster", "status", admin_api=admin_api).stdout
 
-    assert "  b: no room on its disk\n  d: it was removed\n" in shown
+    assert "alarm      disk-full (critical): b\n  b: no room on its disk\n" in shown
+    assert shown.count("  d: it was removed\n") == 1
     assert "its own" not in shown, "it stands among the alarms of this instance"
     assert "can tolerate 1 failure, but the disk is full on b\n" in cluster_output
     for line in ("a: its own", "b: no room on its disk", "d: it was removed"):

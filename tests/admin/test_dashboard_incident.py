@@ -101,11 +101,11 @@ def test_a_real_outage_stands_out_on_a_standby_that_reaches_no_backend(
 
 def test_an_outage_comes_before_other_critical_alarms() -> None:
     with stage() as fake, chromium() as browser, view_of(browser, f"http://{fake.address}/") as view:
-        other = dashboard_fixture.alarm("address-several-holders", "10.0.0.100", "two holders")
-        outage = dashboard_fixture.alarm("upstream-down", "shop", "shop is down") | {"instance": "lb-2"}
-        fake.respond(
-            "GET /v1/overview", dashboard_fixture.overview() | {"alarms": [other], "member_alarms": [outage]}
+        problems = dashboard_fixture.problems(
+            ("address-several-holders", "10.0.0.100", "two holders"),
+            elsewhere={"upstream-down": {"shop": "shop is down"}},
         )
+        fake.respond("GET /v1/overview", dashboard_fixture.overview() | {"problems": problems})
 
         view.open()
 

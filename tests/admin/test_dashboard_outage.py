@@ -88,42 +88,45 @@ def test_outage_is_on_every_view_of_every_member_until_it_ends(tmp_path: Path) -
 
 def test_header_and_rows_show_the_worst_alarm() -> None:
     with stage() as fake, chromium() as browser, view_of(browser, f"http://{fake.address}/") as view:
-        now = dashboard_fixture.overview()
-        now["alarms"] = [
-            dashboard_fixture.alarm("maintenance", "blog", "site blog is in maintenance mode"),
-            dashboard_fixture.alarm("backend-slow", "shop/shop-2", "shop-2 is slow"),
-        ]
-        fake.respond("GET /v1/overview", now)
+
+        def report(elsewhere) -> None:
+            problems = dashboard_fixture.problems(
+                ("maintenance", "blog", "site blog is in maintenance mode"),
+                ("backend-slow", "shop/shop-2", "shop-2 is slow"),
+                elsewhere=elsewhere,
+            )
+            fake.respond("GET /v1/overview", dashboard_fixture.overview() | {"problems": problems})
+
+        report({})
         view.open("upstreams")
         view.expect_text("#worst-alarm.warn", "shop-2 is slow")
         badges = view.tab.locator(".alarm:visible")
         expect(badges).to_have_text(["backend-slow"] * 2)
 
-        outage = dashboard_fixture.alarm("upstream-down", "shop", "shop is down") | {"instance": "lb-2"}
-        fake.respond("GET /v1/overview", now | {"member_alarms": [outage]})
+        report({"upstream-down": {"shop": "shop is down"}})
 
         view.expect_text("#worst-alarm.bad", "lb-2: shop is down and 1 more")
         expect(badges).to_have_text(["upstream-down", "backend-slow"])
 
-        missing = dashboard_fixture.alarm("address-list", "lb-2", "deny.txt is gone") | {"instance": "lb-2"}
-        fake.respond("GET /v1/overview", now | {"member_alarms": [missing]})
+        report({"address-list": {"lb-2": "deny.txt is gone"}})
         view.tab.locator('#tabs a[href="#cluster"]').click()
 
         view.expect_text("#view-cluster tr:has(.alarm:text('address-list'))", "lb-2")
 
 
-def test_members_that_are_down_share_a_line() -> None:
-    now = dashboard_fixture.overview()
-    text = "member {} does not respond; see `lb cluster status`"
-    now["alarms"] = [
-        dashboard_fixture.alarm("member-down", name, text.format(name)) for name in ("lb", "lb-3")
-    ]
+def test_long_list_of_problems_can_be_expanded() -> None:
+    down = [("backend-down", f"shop/{n}", f"{n} is down; see `lb backend list`") for n in range(13)]
+    failures = "requests-failed", "lb-1", "9 requests failed"
+    now = dashboard_fixture.overview() | {"problems": dashboard_fixture.problems(*down, traffic=[failures])}
     with chromium() as browser, stage() as fake, view_of(browser, f"http://{fake.address}/") as view:
         fake.respond("GET /v1/overview", now)
-
         view.open()
+        expect(view.tab.locator("#alarms code")).to_have_text(
+            ["lb backend list"] * 12, timeout=WAIT_TIMEOUT_MS
+        )
 
-        view.expect_text("#alarms", "lb, lb-3: member NAME does not respond; see lb cluster status")
-        assert view.tab.locator("#alarms code").all_inner_texts() == ["lb cluster status"]
-        assert view.tab.locator("#alarms li").count() == 1
+        view.click("and 2 more", view.tab.locator("#alarms"))
+
+        expect(view.tab.locator("#alarms li")).to_have_count(14)
+        view.expect_text("#alarms a.bad", "9 requests failed")
         assert view.errors == []

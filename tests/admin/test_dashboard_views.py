@@ -141,9 +141,11 @@ def test_upstream_shows_its_primary_and_replicas(view: View, fake: SampleAdmin) 
 
 def test_banner_names_down_backends_and_slowdowns(view: View, fake: SampleAdmin) -> None:
     overview = dashboard_fixture.overview()
-    overview["alarms"] = [dashboard_fixture.alarm("backend-down", "shop/web-2", "web-2: refused")]
+    overview["problems"] = dashboard_fixture.problems(
+        ("backend-down", "shop/web-2", "web-2: refused"),
+        traffic=[("instance-slow", "cluster", "instance lb-2 is slow")],
+    )
     overview["traffic"] |= {
-        "slowdowns": ["instance lb-2 is slow"],
         "recent_requests": 357,
         "recent_errors": 16,
     }
@@ -371,13 +373,12 @@ def test_all_tabs_fit_on_a_phone(view: View) -> None:
 
 def test_problems_are_listed_first(view: View, fake: SampleAdmin) -> None:
     now = with_group(detail="lb-3: no contact")
-    failing = {"upstream": "api", "backend": "b", "reason": "7 of its last 9 requests failed"}
-    now["traffic"] = now["traffic"] | {"problem_backends": [failing]}
     off = "plugin tea is disabled because it failed too often; see the daemon log"
-    now["alarms"] = [
-        dashboard_fixture.alarm("plugin-disabled", "tea", off),
-        dashboard_fixture.alarm("member-down", "lb-3", "lb-3: no contact"),
-    ]
+    now["problems"] = dashboard_fixture.problems(
+        ("plugin-disabled", "tea", off),
+        ("member-down", "lb-3", "lb-3: no contact"),
+        traffic=[("backend-degraded", "api/b", "backend api/b: 7 of its last 9 requests failed")],
+    )
     view.open()
     view.expect_text("#state", "ready")
     expect(view.tab.locator("#alarms")).to_be_hidden()
@@ -395,7 +396,7 @@ def test_problems_are_listed_first(view: View, fake: SampleAdmin) -> None:
 
 def test_flooding_client_is_found_from_the_alarm_and_blocked(view: View, fake: SampleAdmin) -> None:
     now = dashboard_fixture.overview()
-    now["alarms"] = [dashboard_fixture.alarm("accept-paused", "lb-1", "NEW CONNECTIONS ARE WAITING")]
+    now["problems"] = dashboard_fixture.problems(("accept-paused", "lb-1", "NEW CONNECTIONS ARE WAITING"))
     fake.respond("GET /v1/overview", now)
     fake.respond("PUT /v1/clients/203.0.113.7/block", {"revision": 32})
     view.open()
@@ -428,7 +429,7 @@ def test_site_in_maintenance_mode_is_shown(view: View, fake: SampleAdmin) -> Non
     now = dashboard_fixture.overview()
     changed = {"by": {"token": "ops", "note": "new schema"}}
     now["maintenance"] = [{"site": "blog", "exempt": [], "configured": True, "changed": changed}]
-    now["alarms"] = [dashboard_fixture.alarm("maintenance", "blog", "site blog is in maintenance mode")]
+    now["problems"] = dashboard_fixture.problems(("maintenance", "blog", "site blog is in maintenance mode"))
     now["routes"] = [dashboard_fixture.route("blog.feed", 1.0, 1.0, 1.0, site="blog", in_maintenance=True)]
     fake.respond("GET /v1/overview", now)
     view.open()
@@ -647,7 +648,7 @@ def test_page_from_the_previous_version_reports_the_mismatch(view: View, fake: S
     """The page must not blame the instance, which is responding."""
     view.open()
     view.expect_text("#state", "ready")
-    fake.respond("GET /v1/overview", {**dashboard_fixture.overview(), "version": "9.0.0", "alarms": None})
+    fake.respond("GET /v1/overview", {**dashboard_fixture.overview(), "version": "9.0.0", "problems": None})
 
     view.expect_text("#trouble", "Cannot display the data from Accord 9.0.0. Reload the page")
 

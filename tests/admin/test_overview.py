@@ -39,7 +39,7 @@ def test_overview_has_everything_the_dashboard_needs(admin_api: AdminHarness) ->
 
     app = next(each for each in overview["upstreams"] if each["name"] == "app")
     assert (app["usable"], app["total"]) == (1, 2)
-    assert admin_api.get("/v1/overview").plain["alarms"][0]["text"] == "backend app/127.0.0.1:9002: refused"
+    assert admin_api.get("/v1/overview").plain["problems"][0]["text"] == "backend app/127.0.0.1:9002: refused"
     assert app["backends"][1]["check"] == {"ok": False, "reason": "refused"}
     assert [each["name"] for each in overview["listeners"]] == ["web"]
     assert {each["name"]: each["to"] for each in overview["routes"]}["images"] == ["images"]

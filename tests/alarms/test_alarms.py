@@ -125,7 +125,9 @@ def test_every_view_reports_the_alarm(
     [alarm] = admin_api.get("/v1/status").plain["alarms"]
     assert alarm["alarm"] == name
     assert words in alarm["text"]
-    assert admin_api.get("/v1/overview").plain["alarms"] == [alarm]
+    [problem] = admin_api.get("/v1/overview").plain["problems"]
+    assert (problem["kind"], problem["text"], problem["since"]) == (name, alarm["text"], alarm["since"])
+    assert admin_api.get("/v1/status").plain["problems"] == [problem]
     assert alarm["text"] in run("status", admin_api=admin_api).stdout
     metrics = admin_api.get("/metrics").body.decode()
     assert [each for each in ALARMS if f'lb_alarm{{alarm="{each}"}} 1.0' in metrics] == [name]

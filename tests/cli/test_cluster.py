@@ -15,7 +15,8 @@ from cryptography.x509.verification import PolicyBuilder, Store
 from harness.fake_admin import FakeAdmin, fake_admin
 from lb.admin import api_types as api
 from lb.cli.cluster.cluster_backup import diff_backup
-from lb.cli.cluster.cluster_status import cluster_warnings, describe_cluster, format_cluster_summary
+from lb.cli.cluster.cluster_status import describe_cluster
+from lb.cli.observe.status_view import format_cluster_summary
 from lb.cli.root import lb
 from lb.registry.deploys import DeployStage
 from lb.registry.serialize import to_dict
@@ -247,28 +248,6 @@ def test_a_status_names_leader_term_and_revision() -> None:
     assert format_cluster_summary(group("no-quorum", leader="")).startswith(
         "follower (no-quorum), leader none"
     )
-
-
-@pytest.mark.parametrize(
-    ("plain", "message"),
-    [
-        (group(), ""),
-        (group(detail="c: no contact, and no other"), "c: no contact"),
-        (group("forming", revision=0), "not in a cluster yet: routing with the backends in the config file"),
-        (group("forming"), "not joined to the cluster: routing with the LAST KNOWN backends"),
-        (group("no-quorum", age_s=75.0), "NO QUORUM: routing with the LAST KNOWN backends"),
-        (group(quorum=False), "NO QUORUM"),
-        (group("no-quorum", contacting=True), "still contacting the other members"),
-        (group("removed"), "REMOVED"),
-        (group("damaged"), "WRITE-AHEAD LOG IS DAMAGED"),
-        (group("halted"), "STOPPED APPLYING CLUSTER CHANGES"),
-    ],
-)
-def test_critical_conditions_are_prominent(plain: api.Cluster, message: str) -> None:
-    output = "\n".join(cluster_warnings(plain))
-
-    assert output.startswith(message)
-    assert bool(output) == bool(message)
 
 
 # --- Membership ---

@@ -59,7 +59,8 @@ def test_i_selects_each_instance_in_turn(screen: TopViewState) -> None:
 def test_header_names_a_missing_member_and_a_slowdown(screen: TopViewState) -> None:
     assert screen.overview
     screen.overview["coverage"] |= {"instances": ["lb-1", "lb-2"], "unresponsive": {"lb-3": "not responding"}}
-    screen.overview["traffic"]["slowdowns"] = ["instance lb-2 is slow"]
+    slow = "instance-slow", "cluster", "instance lb-2 is slow"
+    screen.overview["problems"] = dashboard_fixture.problems(traffic=[slow])
 
     assert [line.text for line in screen.header_lines(200)][2:5] == [
         "traffic of the last 34 s on 2 of 3 instances (i: next instance)",
@@ -146,16 +147,7 @@ def test_keys_select_rows_and_trigger_actions(screen: TopViewState) -> None:
 
 def test_flooding_client_is_found_and_blocked(screen: TopViewState) -> None:
     assert screen.overview
-    screen.overview["alarms"] = [
-        {
-            "alarm": "accept-paused",
-            "severity": "warning",
-            "subject": "",
-            "since": 0.0,
-            "text": "NEW CLIENTS WAIT",
-            "view": "clients",
-        }
-    ]
+    screen.overview["problems"] = dashboard_fixture.problems(("accept-paused", "lb-1", "NEW CLIENTS WAIT"))
     assert "NEW CLIENTS WAIT" in [line.text for line in screen.header_lines(200)]
     screen.handle_key("c")
     screen.clients = dashboard_fixture.ANSWERS["/v1/clients"]["clients"]

@@ -45,12 +45,6 @@ def test_cluster_status_states_each_message_once() -> None:
     ]
 
 
-def test_other_members_share_a_line_in_the_status_and_the_dashboard() -> None:
-    problems = cluster_status({}).other_instances_problems("a")
-
-    assert problems == [f"{listed(UP[1:])}: a restart is needed to apply instance.workers"]
-
-
 def test_stuck_members_share_a_sentence() -> None:
     status = cluster_status(dict.fromkeys("def", "cannot apply changes"))
 

@@ -13,6 +13,9 @@ INTRODUCTION: Final = """\
 
 [Monitoring](../guides/monitoring.md#alarms-and-notifications) explains how to receive messages.
 Alarms also appear in `lb status`, the dashboard, the daemon log and the metric `lb_alarm`.
+`lb status` and the dashboard list the problems of the whole cluster, the worst first.
+A problem that several members report appears once.
+`lb status -o json` has that list in `problems`.
 For scripts, `lb status --fail-on-alarm` exits with 1 during a `warning` or `critical` alarm.
 
 NAME stands for the alarm's subject: an instance, unless the description says otherwise.

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Literal, NotRequired, TypedDict
 
 from lb.admin.api_types.cluster import ClusterDetails
-from lb.admin.api_types.instance import Alarm, Certificate, InstanceSummary, TrafficProblems
+from lb.admin.api_types.instance import ActiveProblem, Certificate, InstanceSummary, TrafficProblems
 from lb.admin.api_types.registry import (
     BackendSummary,
     CheckOutcome,
@@ -13,7 +13,6 @@ from lb.admin.api_types.registry import (
     Revision,
     UnixTime,
     UpstreamSummary,
-    Usability,
 )
 
 # Responses per second, by status class.
@@ -104,24 +103,18 @@ class CacheOverview(TypedDict):
     routes: list[CacheRow]
 
 
-class HealthRow(Usability):
-    """A backend's health, and the time at which it last changed."""
-
-    check: CheckOutcome | None
-    since: UnixTime | None
-    down_s: float
-
-
-class BackendRow(BackendSummary, HealthRow, Percentiles):
+class BackendRow(BackendSummary, Percentiles):
     """
     A backend and its traffic.
 
     `anomalies` describes, by field, how it differs from the others. `responses` counts its responses
-    by status class, and is empty for a TCP backend. `temporary` names the fields that are in `ends`.
+    by status class, and is empty for a TCP backend. `since` is the time at which its health last changed.
     """
 
     key: str
-    temporary: list[str]
+    check: CheckOutcome | None
+    since: UnixTime | None
+    down_s: float
     anomalies: dict[str, str]
     responses: dict[str, int]
     requests_per_s: float
@@ -153,25 +146,13 @@ class ProcessUsage(TypedDict):
     memory_bytes: int
 
 
-class MemberAlarm(TypedDict):
-    """An alarm of the member `instance`, which this instance cannot see itself."""
-
-    instance: str
-    alarm: str
-    severity: str
-    subject: str
-    text: str
-    view: str
-
-
 class Overview(InstanceSummary, Revision):
     """The state of this instance, and the traffic of the instances in `coverage`."""
 
     cluster: ClusterDetails
     coverage: Coverage
     traffic: OverviewTraffic
-    alarms: list[Alarm]
-    member_alarms: list[MemberAlarm]
+    problems: list[ActiveProblem]
     usage: list[ProcessUsage]
     listeners: list[ListenerRow]
     routes: list[RouteRow]

@@ -206,6 +206,27 @@ class Alarm(TypedDict):
     view: str
 
 
+class ActiveProblem(TypedDict):
+    """A problem, which is listed once, however many instances see it."""
+
+    kind: Annotated[str, "The name of an alarm, or `cluster-degraded`. Later versions may add names."]
+    severity: Literal["critical", "warning", "info"]
+    subjects: Annotated[list[str], "What has the problem. Only members can share an entry."]
+    instances: Annotated[list[str], "The instances that report it as an alarm. It may be empty."]
+    since: Annotated[UnixTime | None, "The earliest start of those alarms, if it is known."]
+    text: str
+    notes: Annotated[list[str], "Further lines of the description."]
+    view: Annotated[str, "The dashboard view that has the details."]
+
+
+class ProblemLists(TypedDict):
+    """The problems of the cluster."""
+
+    problems: NotRequired[Annotated[list[ActiveProblem], "The problems of all members, the worst first."]]
+    alarms: Annotated[list[Alarm], "The alarms of this instance."]
+    member_problems: Annotated[list[str], "Descriptions of the other instances' problems."]
+
+
 class NotifyResult(TypedDict):
     """The result of a test message. `error` says why it was not delivered."""
 
@@ -215,7 +236,7 @@ class NotifyResult(TypedDict):
 
 
 class InstanceSummary(TypedDict):
-    """The state of an instance. `member_problems` lists the problems of the other instances."""
+    """The state of an instance."""
 
     name: str
     version: str
@@ -234,7 +255,6 @@ class InstanceSummary(TypedDict):
     has_old_workers: NotRequired[Annotated[bool, "Whether workers from before an upgrade are still running."]]
     config: ConfigStatus
     workers: list[Worker]
-    member_problems: list[str]
     forced: list[ForcedBackend]
     certificates: list[Certificate]
     splits: list[SplitOverride]
@@ -252,13 +272,12 @@ class AddressList(TypedDict):
     problem: Annotated[str, "Why the current file is not in use. It is empty if the file is in use."]
 
 
-class Status(InstanceSummary):
+class Status(InstanceSummary, ProblemLists):
     """The status of an instance. `recent_changes` has the latest change of each kind."""
 
     cluster: ClusterSummary
     coverage: Coverage
     traffic: TrafficTotals
-    alarms: list[Alarm]
     recent_changes: list[Change]
     hosts: HostSummary
     address_lists: list[AddressList]

@@ -36,6 +36,7 @@ from lb.admin.stats.recent_stats import PROBLEMS_MAX, TrafficStats
 from lb.admin.stats.traffic_rates import STATUS_CLASSES, rates_by_status_class, traffic_rates
 from lb.admin.views import (
     cluster_status_dict,
+    common_backend_fields,
     instance_status_dict,
     recent_deploys,
     removed_backends_in_flight,
@@ -200,7 +201,7 @@ class OverviewHandlers:
         table = _UpstreamRowBuilder(instance, stats, wanted, len(names))
         upstreams = [table.upstream_row(name, upstream_entry(instance, name)) for name in names]
         data: api.Overview = {
-            **instance_status_dict(instance, cluster),
+            **instance_status_dict(instance),
             "cluster": cluster_status_dict(cluster),
             "revision": instance.store.registry.revision,
             "coverage": stats.coverage(),
@@ -209,8 +210,7 @@ class OverviewHandlers:
                 **figures.latency(),
                 **stats.problem_summary(instance.store.registry),
             },
-            "alarms": self._alarms.active(cluster, stats.own_reading),
-            "member_alarms": member_alarms(cluster),
+            "problems": self._alarms.problems(cluster, stats)["problems"],
             "usage": list(_worker_usage(instance)),
             "listeners": list(_listener_rows(instance, figures, instances)),
             "routes": list(route_rows(instance, instance.config, figures)),
@@ -223,10 +223,9 @@ class OverviewHandlers:
     def _render_sites(self, wanted: SiteFilter, cluster: ClusterStatus, stats: TrafficStats) -> str:
         instance = self._instance
         builder = SiteRowBuilder(instance, stats.figures)
-        alarms = [
-            *self._alarms.latest,
-            *((each["alarm"], each["subject"]) for each in member_alarms(cluster)),
-        ]
+        alarms = [*self._alarms.latest]
+        for reported in cluster.alarm_subjects.values():
+            alarms += ((name, subject) for name in reported.keys() & ALARMS for subject in reported[name])
         critical = {
             upstream_of(name, subject) for name, subject in alarms if ALARMS[name].severity == CRITICAL
         }
@@ -363,25 +362,15 @@ class _UpstreamRowBuilder:
     ) -> api.BackendRow:
         row_key = upstream, key
         latency = self._stats.figures.backend_latency(upstream, key)
+        check = state.last_check
         classes = () if upstream in self._tcp_only else STATUS_CLASSES
         return {
+            **common_backend_fields(statuses, backend, state),
             "key": key,
-            "address": backend.address,
-            "weight": backend.weight,
-            "state": backend.state.value,
-            "until": backend.until,
-            "temporary": list(backend.revert_to),
-            "ends": backend.ends,
-            "out_of_service": statuses.place_of(backend) or None,
-            "backup": backend.backup,
-            "source": backend.source.value,
-            "ttl": backend.ttl,
-            "suspect": backend.suspect,
-            "revision": backend.revision,
-            "forced": self._instance.forced().get(upstream, {}).get(key),
-            **state.to_dict(),
+            "check": None if check is None else {"ok": check["ok"], "reason": check["reason"]},
+            "since": state.since,
+            "down_s": round(state.down_s, 1),
             "share": self._stats.shares(self._instance).of(upstream).get(key),
-            "zones": statuses.zones(backend),
             "anomalies": self._stats.anomalies(self._instance, upstream, key),
             "requests_per_s": round(self._rates.get(row_key, 0.0), 2),
             "failures_per_s": round(self._failing.get(row_key, 0.0), 2),
@@ -460,21 +449,3 @@ def _cache_overview(instance: ControllerApi, figures: Figures, instances: int) -
 def _hit_ratio(results: Mapping[str, int]) -> float | None:
     hits = sum(results.get(each, 0) for each in CACHE_HITS)
     return round(hits / sum(results.values()), 3) if results else None
-
-
-def member_alarms(cluster: ClusterStatus) -> list[api.MemberAlarm]:
-    """Return the alarms that the other members report, without any that this version does not know."""
-    return [
-        {
-            "instance": member,
-            "alarm": name,
-            "severity": kind.severity,
-            "subject": subject,
-            "text": text,
-            "view": kind.view,
-        }
-        for member, alarms in cluster.alarm_subjects.items()
-        for name, texts in alarms.items()
-        if (kind := ALARMS.get(name))
-        for subject, text in texts.items()
-    ]

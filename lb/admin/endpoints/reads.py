@@ -25,7 +25,6 @@ from lb.admin.peers.cluster_figures import ClusterFigures
 from lb.admin.peers.peer_calls import backend_statuses_by_member
 from lb.admin.stats.backend_status import backend_status
 from lb.admin.stats.figures import REQUEST, percentiles
-from lb.admin.stats.host_status import HostSummarizer
 from lb.admin.stats.recent_stats import TrafficStats
 from lb.admin.stats.traffic_shares import PoolWeights
 from lb.admin.views import (
@@ -73,17 +72,17 @@ class ReadHandlers:
         self._alarms = alarms
         self._figures = figures
         self._weights = PoolWeights()
-        self._hosts = HostSummarizer(instance)
 
     @Operation("GET", "/v1/status", Permission.READ, params="instance")
     async def status(self, request: web.Request) -> JsonResponse[api.Status]:
         """Get the status of this instance."""
         instance = self._instance
         stats = await self._figures.fresh_stats(request)
+        hosts = await self._alarms.check_hosts()
         cluster = instance.cluster.status()
-        summary = instance_status_dict(instance, cluster)
-        traffic, alarms = await run_in_thread(
-            lambda: (self._traffic_dict(stats), self._alarms.active(cluster, stats.own_reading))
+        summary = instance_status_dict(instance)
+        traffic, problems = await run_in_thread(
+            lambda: (self._traffic_dict(stats), self._alarms.problems(cluster, stats))
         )
         return respond(
             {
@@ -91,11 +90,11 @@ class ReadHandlers:
                 "cluster": cluster_summary_dict(cluster),
                 "coverage": stats.coverage(),
                 "traffic": traffic,
-                "alarms": alarms,
+                **problems,
                 "recent_changes": latest_change_per_kind(
                     instance.changes(wall_time() - CONFIG_RECENT_S, RECENT_MAX), wall_time()
                 ),
-                "hosts": await self._hosts.summary(),
+                "hosts": hosts,
                 "address_lists": list(instance.address_lists()),
                 "deploys": recent_deploys(instance),
             },

@@ -299,9 +299,13 @@ class TrafficStats:
             "recent_errors": int(sum(failed.values())),
             "failures": self.describe_failures(),
             "slowdowns": self._slowdowns,
-            "problem_backends": [
-                {"upstream": upstream, "backend": key, "reason": reason}
-                for upstream, key, reason in self.worst_backends()
-                if upstream not in registry.upstreams or key in registry.upstreams[upstream].backends
-            ],
+            "problem_backends": self.backend_problems(registry),
         }
+
+    def backend_problems(self, registry: Registry) -> list[api.BackendProblem]:
+        """Return those of `worst_backends` that have not been removed."""
+        return [
+            {"upstream": upstream, "backend": key, "reason": reason}
+            for upstream, key, reason in self.worst_backends()
+            if upstream not in registry.upstreams or key in registry.upstreams[upstream].backends
+        ]

@@ -66,65 +66,6 @@ def format_silence(member: api.Member) -> str:
     return f"at least {duration}" if member["match"] is None else duration
 
 
-def format_cluster_summary(cluster: api.ClusterSummary) -> str:
-    """Return the one-line cluster summary for `lb status`."""
-    if cluster.get("standalone") and cluster["state"] == "ok":
-        return f"none (single instance), revision {cluster['revision']}"
-    leader = f"leader {cluster['leader'] or 'none'}, term {cluster['term']}"
-    role, state = cluster["role"], cluster["state"]
-    if state == "ok" and cluster["detail"]:
-        state = "degraded"
-    return f"{role if role == state else f'{role} ({state})'}, {leader}, revision {cluster['revision']}"
-
-
-def cluster_warnings(cluster: api.ClusterSummary) -> Iterator[str]:
-    """Yield the cluster warnings for `lb status`, above all that the registry may be stale."""
-    state = cluster["state"]
-    if cluster.get("contacting"):
-        meanwhile = "" if cluster["quorum"] else ", and routing with the last known backends"
-        yield f"still contacting the other members{meanwhile}"
-        if not cluster["quorum"]:
-            return
-    if state == "ok" and cluster["quorum"]:
-        yield from filter(None, [cluster["detail"]])
-        return
-    if state == "forming" and cluster["revision"]:
-        yield (
-            "not joined to the cluster: routing with the LAST KNOWN backends, "
-            f"{_format_last_confirmed(cluster)}"
-        )
-        yield "run `lb cluster status` to see why"
-        return
-    if state == "forming":
-        yield (
-            "not in a cluster yet: routing with the backends in the config file; run `lb cluster"
-            " status` to see which members are missing"
-        )
-        return
-    headline = _ALARMS.get(state, f"CLUSTER IS UNHEALTHY ({state})")
-    yield (
-        f"{headline}: routing with the LAST KNOWN backends, "
-        f"{_format_last_confirmed(cluster)}; writes are refused"
-    )
-    yield "run `lb cluster status` to see what to do"
-
-
-_ALARMS = {
-    "ok": "NO QUORUM",
-    "no-quorum": "NO QUORUM",
-    "removed": "REMOVED FROM THE CLUSTER",
-    "damaged": "WRITE-AHEAD LOG IS DAMAGED",
-    "halted": "STOPPED APPLYING CLUSTER CHANGES",
-}
-
-
-def _format_last_confirmed(cluster: api.ClusterSummary) -> str:
-    age = cluster["age_s"]
-    return (
-        f"last confirmed {format_short_duration(age)} ago" if age >= 1 else "last confirmed less than 1s ago"
-    )
-
-
 def _describe_healthy(status: api.ClusterDetails) -> Iterator[str]:
     members, tolerance = status["members"], status["failure_tolerance"]
     voters = [each for each in members if each["role"] == "voter"]

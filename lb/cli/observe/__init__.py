@@ -1,1 +1,1 @@
-"""The commands that only watch: events, live requests, `lb top` and `lb explain`."""
+"""The commands that only watch: `lb status`, events, live requests, `lb top` and `lb explain`."""

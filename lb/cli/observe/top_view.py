@@ -51,8 +51,6 @@ class Column[Row](NamedTuple):
     is_traffic: bool = False
 
 
-# The prefixes of the alarms that the table and the traffic lines already describe.
-ALARMS_SHOWN_ELSEWHERE: Final = ("backend-", "upstream-", "requests-", "instance-slow", "no-quorum")
 COLUMNS: Final[Sequence[Column[api.BackendRow]]] = (
     Column("STATE", "<8", 0, format_backend_state),
     Column(
@@ -143,15 +141,9 @@ class TopViewState:
         yield Line(figures if is_measured(coverage) else "no traffic figures")
         switch = " (i: next instance)" if len(cluster["members"]) > 1 else ""
         yield Line(f"traffic of the {format_scope(coverage)}{switch}", "faint")
-        for text in (*missing_member_warnings(coverage), *traffic["slowdowns"]):
+        for text in missing_member_warnings(coverage):
             yield Line(text, "warn")
-        if failures := traffic["failures"]:
-            yield Line(failures, "warn")
-        for alarm in {each["alarm"]: each for each in overview["alarms"]}.values():  # The screen is small.
-            if not alarm["alarm"].startswith(ALARMS_SHOWN_ELSEWHERE):
-                yield Line(alarm["text"], "warn" if alarm["severity"] == "info" else "bad")
-        for text in overview["member_problems"]:
-            yield Line(text, "warn")
+        yield from _problem_lines(overview)
 
     def footer_line(self) -> Line:
         """Return the bottom line: the search prompt, the last message or the key help."""
@@ -316,6 +308,19 @@ class _TableLayout[Row]:
         return sum(1 + int(each.format_spec[1:]) for each in self._columns)
 
 
+def _problem_lines(overview: api.Overview) -> Iterator[Line]:
+    """The screen is small, so leave the backends to the table, and show one problem of each kind."""
+    lines: dict[tuple[str, ...], Line] = {}
+    for each in overview["problems"]:
+        kind, instances = each["kind"], each["instances"]
+        if kind.startswith(("backend-", "upstream-")) and instances in ([], [overview["name"]]):
+            continue
+        is_own_alarm = overview["name"] in instances and each["severity"] != "info"
+        key = kind, *(each["subjects"] if kind == "requests-queued" else instances)
+        lines.setdefault(key, Line(each["text"], "bad" if is_own_alarm else "warn"))
+    yield from lines.values()
+
+
 def _client_table_lines(clients: list[api.Client], width: int) -> Iterator[Line]:
     rows = [(each["client"], "blocked" if each["blocked"] else "") for each in clients]
     table = _TableLayout(CLIENT_COLUMNS, rows, width)
@@ -342,7 +347,7 @@ def _format_problem(backend: api.BackendRow) -> str:
 
 
 def _backend_style(backend: api.BackendRow) -> str:
-    if backend.get("replaced"):
+    if backend["replaced"]:
         return ""
     if backend["usable"]:
         return "warn" if backend["reason"] else "odd" if backend["anomalies"] else ""

@@ -31,8 +31,7 @@ def format_backend_state_in_full(
     set_by: Mapping[str, api.ChangeStamp] | None,
 ) -> str:
     """Describe a backend's state and its temporary settings, each with its own author, note and end."""
-    # The previous release has one end and one author for all fields.
-    ends = backend.get("ends", dict.fromkeys(backend.get("temporary", ["state"]), backend["until"]))
+    ends = backend.get("ends", {})
     authors = set_by or {}
     settings = {
         "weight": f"weight {backend['weight']}",

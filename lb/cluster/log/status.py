@@ -6,7 +6,6 @@ from itertools import combinations
 from typing import Literal
 
 from lb.support.fast_dataclass import dataclass
-from lb.support.grouped_messages import labelled_lines
 
 UNRESPONSIVE_MS = 3_000  # Three election timeouts.
 NO_SYNCS = 0.0, 0.0, 0.0  # Durations of the latest log syncs in seconds, newest last.
@@ -75,9 +74,11 @@ class ClusterStatus:
         downgrade_window_s: Seconds left in which an upgrade can be rolled back.
         conflict: The part of `detail` about instances with another identity, store or registry.
         clock_skew: The part of `detail` about the members' clocks.
+        degradation: The rest of `detail`, if there is a quorum.
         disk_problem: This member's `Replica.disk_problem`.
         is_contacting: This instance has just started, and has not yet heard from all other members.
         alarm_subjects: `InstanceReport.alarm_subjects` of each other member.
+        alarm_starts: `InstanceReport.alarm_starts` of each other member.
         upstream_reports: The `upstreams` and `down_upstreams` of each other member that reports both.
         backend_streaks: The sum of the other members' `InstanceReport.backend_streaks`.
         broken_links: The names of each two working voters that cannot reach each other, in sorted order.
@@ -103,8 +104,10 @@ class ClusterStatus:
     downgrade_window_s: float = 0.0
     conflict: str = ""
     clock_skew: str = ""
+    degradation: str = ""
     disk_problem: str = ""
     alarm_subjects: Mapping[str, Mapping[str, Mapping[str, str]]] = field(default_factory=dict)
+    alarm_starts: Mapping[str, Mapping[str, Mapping[str, float]]] = field(default_factory=dict)
     upstream_reports: Mapping[str, tuple[tuple[str, ...], tuple[str, ...]]] = field(default_factory=dict)
     backend_streaks: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     standalone: bool = False  # The config has no `[cluster]`.
@@ -126,12 +129,6 @@ class ClusterStatus:
         """Whether this instance has no quorum, and cannot reach half of the members or more."""
         has_lost_quorum = self.state == "no-quorum" and not self.is_contacting
         return has_lost_quorum and 2 * len(self.unreachable) >= len(self.members) > 1
-
-    def other_instances_problems(self, own_name: str) -> list[str]:
-        """Return the problems of all instances except the one named `own_name`. Equal ones share a line."""
-        others = [each for each in self.members if each.name != own_name]
-        problems = [(each.name, text) for each in others for text in each.alarms.values()]
-        return labelled_lines([*problems, *self.non_members.items()])
 
     @property
     def failure_tolerance(self) -> int:

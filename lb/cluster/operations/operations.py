@@ -84,7 +84,7 @@ class ClusterOperations(LeaderRpc):
     def status(self) -> ClusterStatus:
         """Return this instance's view of the cluster. Call only on the event loop's thread."""
         cluster, replica = self._cluster, self._cluster.replica
-        registry = cluster.registry
+        registry, reports = cluster.registry, cluster.monitor.reports
         state, detail = self._state_and_detail()
         leader = registry.members.get(cluster.leader)
         status = replica.status() if replica else None
@@ -110,12 +110,11 @@ class ClusterOperations(LeaderRpc):
             conflict=self._describe_conflicts(),
             clock_skew=cluster.monitor.clock_skew,
             disk_problem=self._disk_problem(),
-            alarm_subjects={
-                name: each.instance.alarm_subjects for name, each in self._cluster.monitor.reports.items()
-            },
+            alarm_subjects={name: each.instance.alarm_subjects for name, each in reports.items()},
+            alarm_starts={name: each.instance.alarm_starts for name, each in reports.items()},
             upstream_reports={
                 name: (each.instance.upstreams, each.instance.down_upstreams)
-                for name, each in self._cluster.monitor.reports.items()
+                for name, each in reports.items()
                 if each.instance.down_upstreams is not None
             },
             backend_streaks=self._backend_streaks(),
@@ -133,7 +132,12 @@ class ClusterOperations(LeaderRpc):
             automatic = {each.name for each in registry.members.values() if each.role == "auto"}
             lost = _describe_unavailable_members(cluster_status, cluster.monitor.diagnoses, automatic)
         roles = _describe_unwanted_votes(registry.members.values()) if state == "ok" else ""
-        return replace(cluster_status, detail="; ".join(filter(None, (lost, roles, detail))))
+        degradation = (lost, roles, self._disk_full_warning()) if state == "ok" else ()
+        return replace(
+            cluster_status,
+            detail="; ".join(filter(None, (lost, roles, detail))),
+            degradation="; ".join(filter(None, degradation)),
+        )
 
     def _virtual_addresses(self) -> tuple[VirtualAddressStatus, ...]:
         cluster, config = self._cluster, self._cluster.config()

@@ -185,3 +185,10 @@ def test_members_report_problems_of_other_members(three: Cluster) -> None:
 
     until(known, lambda: f"the instance is notified\n{three.log()}")
     assert not any(warning in each for each in failing.admin("/v1/status").json()["member_problems"])
+    seen = {
+        (*problem["instances"], problem["since"])
+        for each in three
+        for problem in each.admin("/v1/status").json()["problems"]
+        if problem["kind"] == "reload-failed"
+    }
+    assert [name for name, _ in seen] == [failing.name], "all members give the same start"

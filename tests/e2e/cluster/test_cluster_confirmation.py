@@ -53,7 +53,7 @@ def test_sole_instance_takes_a_new_name_at_the_restart(daemon: Make, backends: l
     one.write(one.config)
 
     assert "done, except for the changes that need a restart" in run_lb(one, "reload").stderr
-    assert "restart needed to apply: instance.name\n" in run_lb(one, "status").stdout
+    assert "a restart is needed to apply instance.name\n" in run_lb(one, "status").stdout
     assert run_lb(one, "stop", "--no-wait").exit_code == one.wait() == 0
     one.start()
 

@@ -78,6 +78,21 @@ def test_cluster_is_upgraded_member_by_member_under_traffic(
     assert {each.cluster_view()["id"] for each in three} == {cluster}
 
 
+def test_every_member_of_a_mixed_cluster_shows_all_problems(
+    group: MakeGroup, plain: str, shared_program: Path
+) -> None:
+    three = group(plain)
+    three["b"].environ = {"PYTHONPATH": str(shared_program)}
+    three.start()
+
+    for name in "ab":
+        three[name].write("nonsense = 1")
+        assert three[name].admin("/v1/config/reload", "POST").status == 422
+
+    for each in three:
+        until(lambda: lb(each, "status").out.count("the last reload failed") == 2, three.log)  # noqa: B023
+
+
 def test_recorded_version_runs_in_a_mixed_cluster(group: MakeGroup, plain: str, shared_program: Path) -> None:
     """The recorded version acts as both follower and leader."""
     three = group(plain)

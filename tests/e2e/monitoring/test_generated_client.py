@@ -337,9 +337,7 @@ def test_every_operation_has_a_tag_and_declares_its_response() -> None:
 
 
 def test_the_daemon_and_the_cli_start_without_loading_the_response_types() -> None:
-    code = (
-        "import sys, lb.control.controller, lb.admin.server, lb.cli.instance.lifecycle; print(*sys.modules)"
-    )
+    code = "import sys, lb.control.controller, lb.admin.server, lb.cli.observe.status; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
 
     assert "lb.admin.server" in loaded
