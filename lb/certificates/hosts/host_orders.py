@@ -25,7 +25,7 @@ from lb.certificates.hosts.host_copies import HostCopies
 from lb.certificates.hosts.host_dns import DnsCheck, KnownAddresses, check_dns
 from lb.certificates.hosts.host_files import CertificateFile, file_content, parse_file
 from lb.certificates.hosts.host_policy import HostDeps, HostPolicy
-from lb.certificates.hosts.host_schedule import Plan, Timers, WorkQueue
+from lb.certificates.hosts.host_schedule import OrderPlan, Timers, WorkQueue
 from lb.certificates.order import order_messages as msg
 from lb.certificates.order.order_process import ORDERS_MAX, RateLimitedError, TransientError
 from lb.certificates.renewal import (
@@ -172,7 +172,7 @@ class HostOrders:
         if self._role is _Role.NO_QUORUM:
             at = max(at, renewal_time(host.certificate, URGENT_FRACTION) if host.certificate else 0.0)
         if at < now + 2 * SCAN_INTERVAL_S:
-            self._timers.set(name, Plan(max(at, earliest), priority))
+            self._timers.set(name, OrderPlan(max(at, earliest), priority))
 
     def _start_due_work(self, tasks: asyncio.TaskGroup) -> None:
         is_held = self._hold_on(ACCOUNT) is not None
