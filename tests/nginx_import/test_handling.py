@@ -294,6 +294,12 @@ def test_error_pages(lines, pages, replaced):
     assert bool(imported.reasons("error_page")) == (pages is None)
 
 
+def test_the_error_page_of_a_fixed_refusal_is_listed():
+    assert "fixed rule" in Imported("error_page 403 /a.html; location /b/ { deny all; }").reasons(
+        "error_page"
+    )
+
+
 def test_an_error_page_that_would_not_load_is_listed(tmp_path):
     (tmp_path / "404.html").write_text("page")
     imported = Imported("error_page 404 /404.html; error_page 403 /403.html;", root=tmp_path)
@@ -317,6 +323,7 @@ def test_a_route_does_not_inherit_the_error_pages_of_another_location():
         ("location ~ ^/files/(.*) { internal; alias /srv/b/$1; }", None),
         ("location /files/ { internal; alias /srv/b/; } location /open/ { alias /srv/b/; }", None),
         (f"location /files/ {{ internal; {LOGIN} }}", None),
+        (f"location /files/ {{ internal; }} location /files/list {{ {APP} }}", None),
     ],
 )
 def test_downloads(location, files):
@@ -324,3 +331,12 @@ def test_downloads(location, files):
     route = imported.routes.get(imported.site.get("x_accel_redirect", "").partition(".")[2])
     assert route == (files and {"path": "/files/", "files": files, "internal": True})
     assert bool(imported.reasons("location")) == (files is None)
+
+
+def test_a_download_does_not_close_another_server_with_its_directory():
+    text = f"""
+        server {{ server_name a.example; location / {{ {APP} }} location /f/ {{ internal; alias /srv/b/; }} }}
+        server {{ server_name b.example; root /srv/b; }}"""
+    result = import_config(parse_config(text, "/nowhere/a"))
+    assert not result.closes_routes
+    assert "X-Accel-Redirect cannot lead here" in result.text

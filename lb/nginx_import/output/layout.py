@@ -310,8 +310,7 @@ def _can_inherit(route: Handling, site: Handling) -> bool:
     if route.pool and any(key in site.settings and key not in route.settings for key in _ONLY_REPLACEABLE):
         return False
     pages = set(site.settings.get("error_pages", ())) - set(route.settings.get("error_pages", ()))
-    respond = route.settings.get("respond")
-    return not pages if respond is None else str(respond["status"]) not in pages or bool(route.closed_by)
+    return not pages or "respond" in route.settings
 
 
 def _without_inherited(settings: Table, of_site: Table, handling: Handling) -> Table:

@@ -5,6 +5,7 @@ import re
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from lb.nginx_import.semantics import expressions
 from lb.nginx_import.semantics.locations import PASSES, PathKind, PathSet, split_location
 from lb.nginx_import.semantics.processing import ServerRules
 from lb.nginx_import.semantics.report import UntranslatableError
@@ -64,6 +65,9 @@ def _download(planner: Planner, origin: Origin, block: Directive, routes: list[R
     if modifier not in ("", "^~") or not _PLAIN_PREFIX.fullmatch(prefix) or block.find("location", *PASSES):
         raise UntranslatableError(block, "an internal route needs a plain prefix, and serves only files")
     directory = prefix.rstrip("/") + "/"
+    # As a plain prefix, the route outranks the expressions that longer prefixes have become.
+    if any(x.source is not block and x.path.startswith(f"~^{expressions.escape(directory)}") for x in routes):
+        raise UntranslatableError(block, "an internal route would hide the locations below it")
     start = rules.start(RequestClass(origin), PathSet(PathKind.PREFIX, "/"))
     state = rules.redirect_internally(start, block, directory + "file")
     plan = planner.plan(state)
@@ -73,13 +77,19 @@ def _download(planner: Planner, origin: Origin, block: Directive, routes: list[R
         raise UntranslatableError(block, "an internal route serves only the files of one directory")
     files = os.path.normpath(files)
     public = {each.handling.settings.get("files") for each in routes}
-    if files in public:
+    if files in public or files in _public_directories(rules.context.config.http):
         raise UntranslatableError(block, "another location serves the same directory")
     if block.find("alias") and any(each and files.startswith(f"{each}/") for each in public):
         rules.report.changed(block, "other locations no longer serve the files in its directory")
     optional = {"cache_control": plan.files.cache_control, "types": plan.files.types}
     handling = Handling({"files": files, "internal": True, **without_empty(optional)})
     return _Download(RouteDraft(directory, handling, block), plan)
+
+
+def _public_directories(http: Directive) -> set[str]:
+    """Return the directories that any server names outside its internal locations."""
+    mounts = (each for each in http.walk() if each.name in ("root", "alias"))
+    return {os.path.normpath(each.args[0]) for each in mounts if not each.inherited("internal")}
 
 
 def _naming(rules: ServerRules, route: RouteDraft, downloads: list[_Download]) -> RouteDraft:

@@ -35,6 +35,9 @@ def with_error_pages(planner: Planner, state: Processing, plan: Plan) -> Plan:
             own = _pages(planner, state, plan, directive, statuses) if statuses else {}
         except UntranslatableError as error:
             planner.rules.report.lost(directive, f"its page is not used: {error.reason}")
+            continue
+        if own and plan.response:
+            planner.rules.report.changed(directive, "a refusal by a fixed rule is sent without this page")
         else:
             files = own | files  # The first directive for a status wins.
     target = state.scope.first(*PASSES) or state.location.first(*PASSES)

@@ -173,3 +173,63 @@ def test_no_other_spelling_avoids_an_imported_rule(tmp_path, daemon):
     assert ask(port, "/open/").text == "open"
     assert ask(port, "/open/?DEBUG=1").status == 400
     assert ask(port, "/open/", fields={"Cookie": "Banned=yes"}).status == 400
+
+
+HANDLING = """
+upstream app { server 127.0.0.1:BACKEND; }
+server {
+    listen 127.0.0.1:PORT;
+    root FILES;
+    error_page 404 500 /error.html;
+    location / { }
+    location = /index.html { add_header X-Page 1; expires 1m; }
+    location /invoices/ { internal; }
+    location /app/ { proxy_pass http://app; expires 1h; add_header X-Page 2; add_header X-Always 1 always; }
+    location /plain/ { proxy_pass http://app; proxy_intercept_errors on; }
+    location /team/ { auth_basic Team; auth_basic_user_file USERS; try_files $uri @team; }
+    location @team {
+        auth_basic Team;
+        auth_basic_user_file USERS;
+        proxy_set_header X-User $remote_user;
+        proxy_pass http://app;
+    }
+}
+"""
+BACKEND = """
+server {
+    listen 127.0.0.1:BACKEND;
+    location ~ login$ { return 302 http://$http_host/next; }
+    location ~ invoice$ { add_header X-Accel-Redirect /invoices/7.txt; return 200; }
+    location ~ fault$ { return 500 trace; }
+    location / { return 200 "user=$http_x_user"; }
+}
+"""
+
+
+@pytest.mark.needs("nginx")
+def test_redirects_headers_error_pages_and_downloads_are_as_in_nginx(tmp_path, daemon):
+    def described(port, path):
+        response = ask(port, path, fields={"Authorization": "Basic YW5uOnB3"})
+        headers = response.headers
+        location = headers.get("Location", "").split(str(port))[-1]
+        is_kept = "max-age" in headers.get("Cache-Control", "")
+        text = "" if location else response.text
+        return path, response.status, location, text, is_kept, headers.get("X-Page"), headers.get("X-Always")
+
+    old, new, backend = free_ports(3)
+    for name in ("index.html", "error.html", "a.txt", "invoices/7.txt", "team/a.txt"):
+        (file := tmp_path / "files" / name).parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(name)
+    (tmp_path / "users").write_bytes(b"ann:" + bcrypt.hashpw(b"pw", bcrypt.gensalt(4)) + b"\n")
+    server = HANDLING.replace("FILES", f"{tmp_path}/files").replace("USERS", f"{tmp_path}/users")
+    server = server.replace("BACKEND", str(backend))
+    result = import_config(parse_config(server.replace("PORT", str(new)), "site.conf"))
+    daemon(result.text, workers=1).start()
+    paths = ["/", "/a.txt", "/missing", "/team/a.txt", "/team/b", "/app/", "/app/login"]
+    paths += ["/app/fault", "/plain/fault", "/plain/invoice"]
+
+    with real_nginx(
+        tmp_path, old, server.replace("PORT", str(old)) + BACKEND.replace("BACKEND", str(backend))
+    ):
+        assert [described(new, each) for each in paths] == [described(old, each) for each in paths]
+    assert ask(new, "/invoices/7.txt").status == 404
