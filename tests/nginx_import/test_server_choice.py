@@ -167,3 +167,17 @@ def test_a_script_needs_no_parameter_for_the_forwarding_headers(parameter, is_cl
     php = f"include fastcgi.conf; fastcgi_param {parameter}; fastcgi_pass 127.0.0.1:9000;"
     _, result = imported(server("80", "_", f"root /srv; location ~ \\.php$ {{ {php} }}"))
     assert result.closes_routes == is_closed
+
+
+@pytest.mark.parametrize(
+    ("names", "bodies"),
+    [
+        (["a.example", ".a.example"], ["0", "default"]),
+        (["*.a.example", ".a.example", "a.example"], ["default", "0"]),
+        ([".a.example", "a.example *.a.example"], ["0", "0"]),
+    ],
+)
+def test_a_name_with_a_leading_dot_is_ignored_as_a_whole_in_a_conflict(names, bodies):
+    text = "".join(server("80", each, f"return 200 {index};") for index, each in enumerate(names))
+    config, _ = imported(text + server("80 default_server", "_", "return 200 default;"))
+    assert [body_for(config, each, "0.0.0.0:80") for each in ("a.example", "x.a.example")] == bodies

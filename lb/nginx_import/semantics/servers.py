@@ -53,12 +53,16 @@ def written_names(server: Directive) -> list[str]:
     return [name for each in server.find("server_name") for name in each.args]
 
 
+def hosts_by_name(server: Directive) -> list[list[str]]:
+    """Return the hosts that each name stands for, in lower case. `.a.com` has `a.com` and `*.a.com`."""
+    names = map(str.lower, written_names(server))
+    groups = ([each[1:], "*" + each] if each.startswith(".") else [each] for each in names)
+    return [each for each in groups if all(map(_HOST_NAME.fullmatch, each))]
+
+
 def host_names(server: Directive) -> list[str]:
     """Return a server's exact names and leading wildcards, in lower case."""
-    names: list[str] = []
-    for name in map(str.lower, written_names(server)):
-        names += [name[1:], "*" + name] if name.startswith(".") else [name]
-    return list(dict.fromkeys(filter(_HOST_NAME.fullmatch, names)))
+    return list(dict.fromkeys(host for hosts in hosts_by_name(server) for host in hosts))
 
 
 def is_name_pattern(name: str) -> bool:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from lb.http.routes.host_patterns import patterns_that_cover
 from lb.nginx_import.semantics.report import ImportReport
-from lb.nginx_import.semantics.servers import host_names, is_name_pattern
+from lb.nginx_import.semantics.servers import host_names, hosts_by_name, is_name_pattern
 from lb.nginx_import.syntax.tree import Directive
 from lb.nginx_import.translation.drafts import ListenerDraft, RouteDraft
 from lb.nginx_import.translation.listeners import Port
@@ -32,9 +32,13 @@ class PortNames:
     def __init__(self, port: Port, report: ImportReport) -> None:
         self.own: dict[str, Directive] = {}
         self._port = port
+        self._taken: set[str] = set()
         self._has_patterns = False
         for server in port.servers:
             self._add(server, report)
+        for host in host_names(port.default):  # Even the names that nginx ignores reach its default server.
+            if self._owner(host) is None:
+                self.own[host] = port.default
         if port.default_server is None and any("." in each for each in host_names(port.default)):
             report.changed(port.default, "nginx also sends other host names here, but Accord gives them 404")
         elif not self._has_patterns:  # Otherwise the names that match a pattern would reach this server.
@@ -46,9 +50,14 @@ class PortNames:
                     self.own[name] = server
 
     def _add(self, server: Directive, report: ImportReport) -> None:
-        for host in host_names(server):
-            if self.own.setdefault(host, server) is not server:
-                report.changed(server, "an earlier server on the same port has one of its names, as in nginx")
+        for hosts in hosts_by_name(server):
+            # If either half of `.a.com` is taken, nginx ignores both, and lets nobody else have `a.com`.
+            if self._taken.isdisjoint(hosts):
+                self.own.update(dict.fromkeys(hosts, server))
+                self._taken.update(hosts)
+            elif any(self.own.get(each) is not server for each in hosts):
+                report.changed(server, "nginx ignores one of its names, which an earlier one conflicts with")
+            self._taken.add(hosts[0])
         for directive in report.take(server, "server_name"):
             if any(map(is_name_pattern, directive.args)):
                 self._has_patterns = True
