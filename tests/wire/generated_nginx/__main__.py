@@ -3,6 +3,7 @@
 import argparse
 import gc
 import logging
+import re
 import sys
 from collections import Counter
 from pathlib import Path
@@ -15,9 +16,11 @@ from wire.generated_nginx.verdicts import OPENED
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("seeds", type=int, nargs="*", help="seeds to run instead of a range")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--count", type=int, default=1000, help="the number of configs")
     parser.add_argument("--show", type=int, default=5, help="the number of failures to shrink and print")
+    parser.add_argument("--only", default="", help="an expression for the kinds of failure to print")
     parser.add_argument("--brief", action="store_true", help="print no translations")
     options = parser.parse_args()
     logging.disable(logging.WARNING)
@@ -26,7 +29,7 @@ def main() -> int:
     kinds: Counter[str] = Counter()
     failures: dict[str, dict[int, Finding]] = {}
     with TemporaryDirectory() as directory, open_lab(Path(directory)) as lab:
-        for seed in range(options.first, options.first + options.count):
+        for seed in options.seeds or range(options.first, options.first + options.count):
             try:
                 findings = compare_seed(lab, seed)
             except Exception as error:
@@ -40,7 +43,7 @@ def main() -> int:
                 if each.verdict.fails:
                     failures.setdefault(each.signature, {}).setdefault(seed, each)
         ranked = sorted(failures.items(), key=lambda each: (not each[0].startswith(OPENED), -len(each[1])))
-        for _, by_seed in ranked[: options.show]:
+        for by_seed in [each for kind, each in ranked if re.search(options.only, kind)][: options.show]:
             seed = min(by_seed, key=lambda each: len(by_seed[each].config))
             print(f"Seed {seed}: {shrink(lab, by_seed[seed]).describe(with_translation=not options.brief)}")
     for signature, by_seed in ranked:

@@ -16,7 +16,19 @@ NAMES = ("a.test", "www.a.test", "b.test", "*.a.test", ".b.test", "_")
 NETWORKS = ("127.0.1.0/24", "127.0.1.1", "127.0.0.0/16", "127.0.2.1", "203.0.113.0/24", "203.0.113.5")
 FEATURES = (
     *("nested", "expressions", "if", "rewrite", "try_files", "index", "allow", "real_ip", "login"),
-    *("add_header", "expires", "error_page", "request_headers", "limit_except", "map", "internal", "tls"),
+    *(
+        "add_header",
+        "expires",
+        "error_page",
+        "request_headers",
+        "limit_except",
+        "map",
+        "internal",
+        "tls",
+        "set",
+        "if_content",
+        "file_test",
+    ),
 )
 SUFFIXES = (r"\.sql$", r"\.(txt|png)$", r"\.html$", r"/private/", r"/admin", r"/[0-9]+$")
 CONDITIONS = (
@@ -72,18 +84,22 @@ class _Generator:
     def _pick(self, *choices: str) -> str:
         return self._rng.choice(choices)
 
+    def _page(self) -> str:
+        return self._pick("/", "/", self._directory()) + self._pick("index.html", "index.html", "page.html")
+
     def _directory(self) -> str:
         return self._rng.choice(self._directories)
 
     def http(self) -> list[str]:
-        lines = _block("upstream pool", [f"server {BACKENDS[1]};"])
+        # The definitions come last, so that shrinking has removed their uses before it tries them.
+        lines = self._settings(0.1)
+        for _ in range(self._rng.choice((1, 1, 1, 2, 2, 3))):
+            lines += _block("server", self._server())
+        lines += _block("upstream pool", [f"server {BACKENDS[1]};"])
         if "map" in self._features:
             lines += _block("map $http_user_agent $unwanted", ["default 0;", "~*crawler 1;"])
             rows = [f"{self._directory()}a.txt /docs/;", f"~^{self._directory()}([0-9]+)$ /docs/$1;"]
             lines += _block("map $uri $moved", rows)
-        lines += self._settings(0.1)
-        for _ in range(self._rng.choice((1, 1, 1, 2, 2, 3))):
-            lines += _block("server", self._server())
         return _block("http", lines)
 
     def _server(self) -> list[str]:
@@ -107,7 +123,7 @@ class _Generator:
         lines += self._locations("/", self._rng.randint(1, 5))
         if self._features & {"try_files", "error_page"}:
             content = self._proxy_pass(may_have_uri=False) if self._chance(0.8) else self._return()
-            lines += _block("location @app", [*self._settings(0.15), content])
+            lines += _block("location @app", [*self._settings(0.15), *self._script(0.1), content])
         return lines
 
     def _listen(self, port: int) -> str:
@@ -161,6 +177,7 @@ class _Generator:
         return self._pick(
             *SUFFIXES,
             f"^{directory}",
+            f"^{directory}(.*)$",
             f"^{directory[:-1]}(/|$)",
             rf"^{directory}.*\.txt$",
             f"^({directory}|{self._directory()})",
@@ -169,12 +186,16 @@ class _Generator:
     def _location(self, modifier: str, text: str) -> list[str]:
         lines = ["internal;"] if text != "/" and self._uses("internal", 0.2) else []
         lines += self._settings(0.3) + self._script(0.3)
+        if self._uses("if_content", 0.4):
+            lines += _block(f"if ({self._condition()})", self._content_of_if())
         if self._uses("limit_except", 0.3):
             lines += _block(f"limit_except {self._pick('GET', 'GET POST', 'POST')}", self._address_rules())
         if self._uses("real_ip", 0.03):
             lines += self._real_ip()
         kind = self._rng.choices(("proxy", "files", "return", "deny"), (5, 5, 1, 1))[0]
-        if kind == "proxy":
+        if text.endswith("(.*)$") and self._chance(0.7):
+            lines.append(self._use_of_group())
+        elif kind == "proxy":
             lines.append(self._proxy_pass(may_have_uri=not modifier.startswith("~")))
         elif kind == "files":
             lines += self._files(modifier, text)
@@ -186,12 +207,27 @@ class _Generator:
             )
         return lines
 
+    def _use_of_group(self) -> str:
+        return self._pick(
+            f"proxy_pass http://{BACKENDS[0]}/inner/$1{self._pick('', '$is_args$args')};",
+            f"alias {ROOTS[1]}/docs/$1;",
+            f"return 302 /docs/$1{self._pick('', '?$args')};",
+        )
+
     def _suffix_location(self) -> list[str]:
         text = self._pick(*SUFFIXES)
         return _block(f"location ~ {text}", self._location("~", text))
 
     def _proxy_pass(self, *, may_have_uri: bool) -> str:
-        uris = ("", "", "", "$request_uri", *(("/", "/inner/", "/inner") if may_have_uri else ()))
+        uris = (
+            "",
+            "",
+            "",
+            "",
+            "$request_uri",
+            "$uri$is_args$args",
+            *(("/", "/inner/", "/inner") if may_have_uri else ()),
+        )
         return f"proxy_pass http://{self._pick(*BACKENDS, 'pool')}{self._pick(*uris)};"
 
     def _files(self, modifier: str, text: str) -> list[str]:
@@ -202,8 +238,13 @@ class _Generator:
             lines.append(f"alias {ROOTS[1]}{self._pick('', '/docs')}{'/' * text.endswith('/')};")
         if self._uses("try_files", 0.7):
             tried = self._pick("$uri", "$uri $uri/", "$uri $uri/", "$uri $uri.html $uri/")
-            last = self._pick("=404", "@app", "@app", "/index.html", self._directory() + "index.html", "=403")
-            lines.append(f"try_files {tried} {last};")
+            last = self._pick("=404", "=404", "@app", "@app", "=403", self._page(), self._page() + " =404")
+            lines.append(f"try_files {tried} {last};" if self._chance(0.9) else f"try_files _ {last};")
+        elif self._uses("file_test", 0.5):
+            action = self._pick(
+                f"rewrite ^ {self._page()} last;", "return 404;", f"proxy_pass http://{BACKENDS[0]};"
+            )
+            lines += _block(f"if ({self._pick('!-e', '!-f')} $request_filename)", [action])
         return lines
 
     # The rewrite phase.
@@ -217,19 +258,34 @@ class _Generator:
                 steps.append([self._rewrite()])
         if self._uses("map", probability / 2):
             steps.append(_block("if ($unwanted)", ["return 403;"]))
+        if self._uses("set", probability * 1.5):
+            steps.append(self._combined_conditions())
         self._rng.shuffle(steps)
         return [line for step in steps for line in step]
 
     def _if(self) -> list[str]:
+        action = self._rewrite() if self._uses("rewrite", 0.3) else self._return()
+        return _block(f"if ({self._condition()})", [action if self._chance(0.93) else "break;"])
+
+    def _condition(self) -> str:
         if self._chance(0.35):
-            condition = f'$uri {self._pick("~", "~", "~*", "!~")} "{self._expression()}"'
-        elif self._chance(0.1):
-            condition = f'$request_uri ~ "^{self._directory()}"'
-        else:
-            condition = self._pick(*CONDITIONS)
-        return _block(
-            f"if ({condition})", [self._rewrite() if self._uses("rewrite", 0.3) else self._return()]
-        )
+            return f'$uri {self._pick("~", "~", "~*", "!~")} "{self._expression()}"'
+        return f'$request_uri ~ "^{self._directory()}"' if self._chance(0.1) else self._pick(*CONDITIONS)
+
+    def _combined_conditions(self) -> list[str]:
+        """nginx has no `and`, so people collect the conditions in a variable."""
+        return [
+            'set $met "";',
+            *_block(f"if ({self._condition()})", ["set $met a;"]),
+            *_block(f"if ({self._condition()})", ['set $met "${met}b";']),
+            *_block(f"if ($met {self._pick('= ab', '= a', '!= ab')})", [self._return()]),
+        ]
+
+    def _content_of_if(self) -> list[str]:
+        """Within a location, an `if` that holds replaces the location's settings."""
+        header = f"add_header {self._pick(*RESPONSE_HEADERS)};"
+        others = ("expires 1h;", f"proxy_pass http://{BACKENDS[1]};", "set $met a;")
+        return self._rng.choice([[header], [header, "return 204;"], *([each] for each in others)])
 
     def _return(self) -> str:
         if self._chance(0.35):
@@ -268,7 +324,9 @@ class _Generator:
         if self._uses("index", probability):
             lines.append(f"index {self._pick('index.html', 'page.html', 'index.htm index.html')};")
         if self._uses("error_page", probability):
-            page = self._pick("404 /page.html", "404 = @app", "404 =200 /index.html", "403 /docs/page.html")
+            page = self._pick(
+                "404 /page.html", "404 = @app", "403 = @app", "404 =200 /index.html", "403 /docs/page.html"
+            )
             lines.append(f"error_page {page};")
         return lines
 

@@ -62,7 +62,14 @@ class Evidence:
     @property
     def has_fallen_back(self) -> bool:
         """Whether `try_files`, `index` or `error_page` has sent the request to another location."""
-        return len(self._before_fallback) < len(self.entered)
+        return len(self.before_fallback) < len(self.entered)
+
+    @property
+    def error_page(self) -> Directive | None:
+        """The `error_page` that has sent the request to another location."""
+        targets = {self.trace.uri, *(each.args[0] for each in self.entered if each.name == "location")}
+        pages = (each for each in self.passed if each.name == "error_page" and each.args[-1] in targets)
+        return next(pages, None) if self.has_fallen_back else None
 
     @property
     def is_refused_by_rule(self) -> bool:
@@ -72,16 +79,19 @@ class Evidence:
     @property
     def lacks_file(self) -> bool:
         """Whether nginx has admitted the request, but has found no file that it could send."""
-        steps = self._before_fallback
-        if steps[-1].find("proxy_pass") or any(each.name == "return" for each in steps):
+        steps = self.before_fallback
+        blocks = [steps[-1], *(each for each in steps if each.name == "if")]
+        if any("$request_filename" in " ".join(each.args) for each in blocks):
+            return True
+        if any(each.find("proxy_pass") for each in blocks) or any(each.name == "return" for each in steps):
             return False
         if self.has_fallen_back and not any("403" in each.args for each in steps[-1].inherited("error_page")):
             return not steps[-1].inherited("internal") or self._is_rewritten
         return not self._meets_rule(steps) and (self.old.status >= 400 or self.has_fallen_back)
 
     @property
-    def _before_fallback(self) -> list[Directive]:
-        """An internal redirect enters a named location, or else the server again."""
+    def before_fallback(self) -> list[Directive]:
+        """The start of `entered`. An internal redirect enters a named location, or else the server again."""
         *steps, _ = entered = self.entered
         restarts = (at for at, x in enumerate(steps) if at and (x.name == "server" or x.args[0][0] == "@"))
         return entered[: next(restarts, None)]

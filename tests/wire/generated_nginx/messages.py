@@ -77,6 +77,11 @@ class Outcome(NamedTuple):
         return self.body.removeprefix("file ") if self.body.startswith("file ") else ""
 
     @property
+    def reason(self) -> str:
+        """Why Accord has refused the request, if it tells."""
+        return self.headers.get("proxy-status", "").partition('details="')[2].removesuffix('"')
+
+    @property
     def is_refusal(self) -> bool:
         """Whether the proxy has refused the request itself."""
         return self.status >= 400 and self.forwarded is None
@@ -91,7 +96,7 @@ class Outcome(NamedTuple):
         return "backend" if self.forwarded else "file" if self.file else str(self.status)
 
     def __str__(self) -> str:
-        parts = [str(self.status), self.location, self.file]
+        parts = [str(self.status), self.location, self.file, self.reason]
         if self.forwarded:
             parts.append("from {} for {} {}".format(*self.forwarded))
         return " ".join(filter(None, parts))

@@ -6,10 +6,14 @@ Each test has the words with which docs/reference/nginx-import.md describes it, 
 
 import re
 from collections.abc import Callable
+from ipaddress import ip_address, ip_network
 from typing import NamedTuple
 
+from lb.http.access.loose_paths import AMBIGUOUS_SPELLING
 from lb.nginx_import.semantics.servers import host_names
+from lb.proxy.plugins.target_check import PROTECTED
 from wire.generated_nginx.evidence import RESPONSE, Evidence, normal_path
+from wire.generated_nginx.lab import ROOTS
 from wire.generated_nginx.messages import DROPPED
 
 Test = Callable[[Evidence, str], bool]
@@ -63,7 +67,12 @@ def _directory_without_slash(evidence: Evidence, _: str) -> bool:
     if _is_slash_redirect(evidence, old.status, old.location):
         is_static = not evidence.entered[-1].find("proxy_pass", "return")
         return is_static and (new.is_refusal or _serves_as_at(evidence, evidence.path + "/missing"))
-    return evidence.lacks_file and _is_slash_redirect(evidence, new.status, new.location)
+    if evidence.lacks_file and _is_slash_redirect(evidence, new.status, new.location):
+        return True
+    # A prefix route for files also takes the path without its final slash.
+    prefixes = (each.args[-1] for each in evidence.server.walk() if each.name == "location")
+    is_taken = evidence.path + "/" in prefixes and not evidence.at(evidence.path + "/").old.forwarded
+    return is_taken and (new.is_refusal or _is_slash_redirect(evidence, new.status, new.location))
 
 
 def _is_slash_redirect(evidence: Evidence, status: int, location: str) -> bool:
@@ -74,11 +83,65 @@ def _is_slash_redirect(evidence: Evidence, status: int, location: str) -> bool:
 @_excuse("A protected path in other letter case")
 def _wider_protection(evidence: Evidence, _: str) -> bool:
     path = evidence.path
+    if evidence.new.reason == AMBIGUOUS_SPELLING:
+        return True
     spellings = {path.lower(), path.lower().rstrip("/"), path.lower() + "/", path.rpartition(".")[0]}
-    spellings |= {path[: each.start()] for each in re.finditer("/", path)}
-    return evidence.new.is_refusal and any(
-        evidence.at(each, evidence.request.method).is_refused_by_rule for each in spellings - {"", path}
-    )
+    spellings |= {path.removesuffix("index.html"), path + "index.html" * path.endswith("/")}
+    spellings |= {path[: each.end()] for each in re.finditer(r"\.\w+(?=/)", path)}
+    return evidence.new.is_refusal and any(_is_protected(evidence, each) for each in spellings - {"", path})
+
+
+def _is_protected(evidence: Evidence, path: str) -> bool:
+    other = evidence.at(path, evidence.request.method)
+    # A location without a directory becomes a fixed 404, which protects its path like a rule.
+    return other.is_refused_by_rule or (other.lacks_file and not other.entered[-1].inherited("root", "alias"))
+
+
+@_excuse("A URL with the same file or backend path as a protected one")
+def _protected_target(evidence: Evidence, _: str) -> bool:
+    if evidence.new.status != 404 or evidence.old.status != 200 or evidence.old.forwarded:
+        return evidence.new.reason == PROTECTED.detail
+    file = evidence.at(evidence.path).old.file
+    own_paths = {file.removeprefix(each) for each in ROOTS if file.startswith(each)} - {evidence.path}
+    return any(_is_protected(evidence, each) for each in own_paths)
+
+
+@_excuse("A trusted proxy that names no client", f"{RESPONSE}|backend header x-real-ip")
+def _unknown_client(evidence: Evidence, aspect: str) -> bool:
+    header = next((each.args[0] for each in evidence.server.inherited("real_ip_header")), "X-Real-IP")
+    is_unknown = _is_trusted(evidence) and header not in dict(evidence.request.headers)
+    return is_unknown and (aspect != RESPONSE or _is_kept_out_by_list(evidence))
+
+
+@_excuse("A public client behind a private proxy that is not declared")
+def _undeclared_proxy(evidence: Evidence, _: str) -> bool:
+    headers = dict(evidence.request.headers)
+    named = ", ".join(headers[each] for each in ("X-Forwarded-For", "X-Real-IP") if each in headers)
+    is_public = any(not ip_address(each).is_loopback for each in named.split(", ") if each)
+    return is_public and not _is_trusted(evidence) and _is_kept_out_by_list(evidence)
+
+
+def _is_trusted(evidence: Evidence) -> bool:
+    networks = (ip_network(each.args[0]) for each in evidence.server.inherited("set_real_ip_from"))
+    return any(ip_address(evidence.request.client) in each for each in networks)
+
+
+def _is_kept_out_by_list(evidence: Evidence) -> bool:
+    return evidence.new.status in (401, 403) and any(each.name == "allow" for each in evidence.passed)
+
+
+@_excuse("A POST for a missing file")
+def _post_for_error_page(evidence: Evidence, _: str) -> bool:
+    is_post = evidence.request.method == "POST" and evidence.new.status == 405
+    return is_post and evidence.lacks_file and evidence.error_page is not None
+
+
+@_excuse("The fallback page", "header cache-control")
+def _fallback_is_revalidated(evidence: Evidence, aspect: str) -> bool:
+    old, new = evidence.differences()[aspect]
+    kept = [each for each in old if not each.startswith("max-age")]
+    is_fallback = evidence.lacks_file and evidence.trace.uri != evidence.path + "index.html"
+    return is_fallback and not evidence.new.forwarded and set(new) == {"no-cache", *kept}
 
 
 @_excuse("A missing script or image")
@@ -89,8 +152,9 @@ def _missing_image(evidence: Evidence, _: str) -> bool:
 
 @_excuse("A path with `//`, `..` or percent-encoding", "location|backend target|backend header x-target")
 def _other_spelling(evidence: Evidence, aspect: str) -> bool:
-    old, new = (normal_path(f"/{each}") for each in evidence.differences()[aspect])
-    return evidence.request.path != evidence.path and old == new
+    old, new = evidence.differences()[aspect]
+    is_unusual = evidence.request.path != evidence.path or (aspect != "location" and "//" in old)
+    return is_unusual and normal_path(f"/{old}") == normal_path(f"/{new}")
 
 
 @_excuse("`$host` in a header", "(backend )?header .*")
@@ -105,8 +169,10 @@ def _error_is_not_stored(evidence: Evidence, aspect: str) -> bool:
 
 @_excuse("It serves `a.html` for `/a`")
 def _page_without_extension(evidence: Evidence, _: str) -> bool:
-    is_file = evidence.new.forwarded is None
-    return is_file and evidence.lacks_file and _serves_as_at(evidence, evidence.path + ".html")
+    if not evidence.lacks_file or evidence.new.forwarded or evidence.new.status != 200:
+        return False
+    page = evidence.path + ".html"
+    return _serves_as_at(evidence, page) or evidence.at(page).old.status in (301, 308)
 
 
 @_excuse("an index or the fallback for a directory")
@@ -124,15 +190,19 @@ def _serves_as_at(evidence: Evidence, path: str) -> bool:
     return new.status == other.status == 200 and (new.file == other.file or evidence.request.method == "HEAD")
 
 
-@_excuse("It passes a POST for an existing file to the application")
+@_excuse("a method that nginx refuses for a file")
 def _post_for_file(evidence: Evidence, _: str) -> bool:
     if not evidence.lacks_file or evidence.old.status != 405:
         return False
-    missing = evidence.at(evidence.path + ".missing", evidence.request.method).old
-    return (missing.kind, missing.status) == (evidence.new.kind, evidence.new.status)
+    missing = evidence.at(evidence.path + ".missing", "POST")
+    if missing.before_fallback[1:2] != evidence.before_fallback[1:2]:  # The location is only for this file.
+        return evidence.new.forwarded is not None
+    return missing.old.kind == evidence.new.kind
 
 
 @_excuse("may withhold that file")
 def _withheld_index(evidence: Evidence, _: str) -> bool:
-    is_index = evidence.lacks_file and evidence.trace.uri == evidence.path + "index.html"
-    return is_index and evidence.new.is_refusal and evidence.entered[-1] is not evidence.entered[1]
+    if not evidence.lacks_file or evidence.new.status not in (404, 405):
+        return False
+    page = evidence.at(evidence.path + ("index.html" if evidence.path.endswith("/") else ".html"))
+    return not page.lacks_file and set(page.before_fallback) != set(evidence.before_fallback)

@@ -19,7 +19,8 @@ def _can_cause(remark: Remark, evidence: Evidence, aspect: str) -> bool:
         "add_header": aspect == f"header {header}",
         "expires": aspect == "header cache-control",
         "proxy_set_header": aspect == f"backend header {header}",
-        "error_page": evidence.has_fallen_back and str(evidence.new.status) in args[:-1],
+        "error_page": evidence.has_fallen_back
+        and (remark.directive is evidence.error_page or str(evidence.new.status) in args[:-1]),
         "index": evidence.path.endswith("/") and evidence.lacks_file,
         "try_files": is_missing and evidence.lacks_file,
         "location": is_missing and evidence.lacks_file,
