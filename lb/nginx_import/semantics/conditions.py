@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from lb.http.regex import compile_regex
 from lb.nginx_import.semantics import expressions
-from lb.nginx_import.semantics.locations import PathSet
+from lb.nginx_import.semantics.locations import PathKind, PathSet
 from lb.nginx_import.semantics.report import UntranslatableError
 from lb.nginx_import.semantics.requests import RequestClass, ValueTest
 from lb.nginx_import.semantics.values import Capture, Value, Variable, expand, join, literal
@@ -83,13 +83,30 @@ def row_pattern(row: Directive) -> str:
 
 @dataclass(slots=True)
 class Variables:
-    """The variables of a class of requests, at one point of their processing."""
+    """
+    The variables of a class of requests, at one point of their processing.
+
+    Attributes:
+        requested: The client's own paths, once a rewrite or an internal redirect has replaced `paths`.
+        has_query: Whether the requests still have the client's query.
+    """
 
     request: RequestClass
     paths: PathSet
     maps: Mapping[str, Directive]
     assigned: dict[str, Value] = field(default_factory=dict)
     rewrites: int = 0
+    requested: PathSet | None = None
+    has_query: bool = True
+
+    @property
+    def _known_path(self) -> str:
+        """The path, if nginx has replaced it with a fixed one, which Accord's plugins may never see."""
+        return self.paths.text if self.requested and self.paths.kind is PathKind.EXACT else ""
+
+    def moved_to(self, paths: PathSet) -> Variables:
+        """Return the variables after a rewrite or an internal redirect."""
+        return replace(self.copy(), paths=paths, requested=self.requested or self.paths)
 
     def copy(self) -> Variables:
         """Return variables that can change without affecting these."""
@@ -150,7 +167,9 @@ class Variables:
         """Make the groups of an expression that has matched the path available as variables."""
         count = compile_regex(pattern).groups
         groups: list[Value] = [(Capture(pattern, 1 + each, self.rewrites),) for each in range(count)]
-        if _WHOLE_PATH.fullmatch(pattern):
+        if self._known_path and (found := compile_regex(pattern).search(self._known_path)):
+            groups = [join([each]) for each in found[1:]]
+        elif _WHOLE_PATH.fullmatch(pattern):
             groups = [(Variable("uri"),)]
         self._assign_groups(pattern, groups)
 
@@ -170,7 +189,10 @@ class Variables:
             return self.assigned[name]
         if name in self.maps:
             return self._map(self.maps[name], depth + 1)
-        return (Variable(_SYNONYMS.get(name, name)),)
+        name = _SYNONYMS.get(name, name)
+        if name == "uri" and self._known_path:
+            return (self._known_path,)
+        return () if name.startswith("arg_") and not self.has_query else (Variable(name),)
 
     def _from_origin(self, variable: Variable) -> Variable | str:
         origin = self.request.origin
@@ -217,8 +239,12 @@ class Variables:
         if name == "request_method":
             named = [each.upper() for each in re.findall("[A-Za-z]{3,}", pattern)]
             return compile_regex(pattern).matches(self.request.read_method([*METHODS, *named]))
-        if name == "uri" or (name == "request_uri" and not self.rewrites and _sees_only_path(pattern)):
+        if name == "uri":
             return self.path_matches(directive, pattern)
+        if name == "request_uri" and _sees_only_path(pattern):
+            # Once the path has changed, the groups go to a copy, because Accord could not supply them.
+            original = replace(self.copy(), paths=self.requested, requested=None) if self.requested else self
+            return original.path_matches(directive, pattern)
         if name in ("host", "http_host"):
             return self._wildcard_host_matches(directive, pattern, exact)
         return self._passes(directive, name, pattern, exact)

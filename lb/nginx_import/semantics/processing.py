@@ -41,6 +41,7 @@ from lb.nginx_import.syntax.tree import Directive, NginxConfig
 INTERNAL_REDIRECTS_MAX: Final = 10  # As in nginx.
 REDIRECT_STATUSES: Final = (301, 302, 303, 307, 308)
 _SCRIPT: Final = ("set", "if", "return", "rewrite", "break")
+_QUERY: Final = ("args", "query_string", "request_uri")
 _URL: Final = re.compile(r"https?://|\$scheme")
 _REQUESTED_FILE: Final = re.compile(
     r"\$request_filename|\$(document|realpath)_root/?\$(fastcgi_script_name|uri)"
@@ -86,6 +87,7 @@ class Processing:
         redirects: The redirects for only some of the paths, which precede `answer`.
         redirect_tables: The `return` directives that take their targets from a `map` of paths, with that map.
         if_missing: An `if` block that runs only if the requested file does not exist.
+        has_left_location: A `break` has followed a rewrite, so nginx no longer trusts the location's prefix.
         only_scripts: An expression for the scripts that may run, if a rewrite takes away all others.
     """
 
@@ -98,6 +100,7 @@ class Processing:
     redirect_tables: list[tuple[Directive, Directive]] = field(default_factory=list)
     changes: list[PathChange] = field(default_factory=list)
     if_missing: Directive | None = None
+    has_left_location: bool = False
     only_scripts: str = ""
     is_internal: bool = False
     needs_location: bool = False
@@ -165,10 +168,12 @@ class ServerRules:
         if target.startswith("@"):
             if target not in self.locations.named:
                 raise UntranslatableError(directive, "the named location does not exist")
-            other.changes = list(state.changes)
+            other.changes, other.has_left_location = list(state.changes), state.has_left_location
             self._enter(other, Location(state.variables.paths, self.locations.named[target]))
             return other
-        other.variables.paths = PathSet(PathKind.EXACT, target)
+        other.variables = other.variables.moved_to(PathSet(PathKind.EXACT, target))
+        if directive.name in ("try_files", "error_page") and names_in(directive.args[-1:]).isdisjoint(_QUERY):
+            other.variables.has_query = False
         self._run(other, self.server)
         if other.answer is None:
             self._enter(other, self._choose(other))
@@ -255,6 +260,8 @@ class ServerRules:
             case "return":
                 self._return(state, directive)
             case _:
+                is_rewritten = state.needs_location or (state.location is self.server and bool(state.changes))
+                state.has_left_location |= is_rewritten
                 state.needs_location = False
         return _Flow.STOP
 
@@ -398,6 +405,7 @@ class ServerRules:
         target = _with_query(state.variables.value(replacement))
         if not is_redirect:
             _change_path(state, PathChange(directive, pattern, target, is_certain))
+            state.has_left_location |= flag == "break"
             state.needs_location = flag != "break" and state.location is not self.server
             return _Flow.STOP if flag else _Flow.CONTINUE
         answer = Answer(directive, 301 if flag == "permanent" else 302, target)
@@ -431,8 +439,9 @@ def _can_be_optional(state: Processing, rewrite: Directive, *, is_redirect: bool
         )
         return not state.changes and not needs_route
     has_uri = any(each.args[0].count("/") > 2 for each in state.location.find("proxy_pass"))
+    has_alias = any(each.name == "alias" for each in state.location.inherited("root", "alias"))
     is_last = state.location.find(*_SCRIPT)[-1] is rewrite
-    return rewrite.args[2:] == ("break",) and is_last and not has_uri
+    return rewrite.args[2:] == ("break",) and is_last and not (has_uri or has_alias)
 
 
 def _with_query(target: Value) -> Value:
@@ -456,5 +465,7 @@ def _change_path(state: Processing, change: PathChange) -> None:
     if not change.is_certain:
         paths = PathSet(PathKind.PREFIX, "/")
     state.changes.append(change)
-    state.variables = replace(state.variables, paths=paths, rewrites=len(state.changes))
+    state.variables = replace(state.variables.moved_to(paths), rewrites=len(state.changes))
+    if change.is_certain and not split_query(change.target)[1] and Variable("request_uri") not in path:
+        state.variables.has_query = False
     state.is_internal = True

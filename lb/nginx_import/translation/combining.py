@@ -6,6 +6,7 @@ from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
 from lb.nginx_import.syntax.tree import Directive
 from lb.nginx_import.translation.drafts import Table
 from lb.nginx_import.translation.fallbacks import FileSearch
+from lb.nginx_import.translation.header_rules import HeaderRules
 from lb.nginx_import.translation.plans import Plan
 
 
@@ -34,6 +35,11 @@ def with_fallback(
     return plan
 
 
+def joined_guards(own: Plan, other: Plan) -> tuple[Table, ...]:
+    """Return the guards for requests that pass both locations."""
+    return (*(each for each in own.guards if each not in other.guards), *other.guards)
+
+
 def with_checks(directive: Directive, own: Plan, other: Plan) -> Plan:
     """Return `own` with the rate limits of `other`. Raises UntranslatableError if that has further rules."""
     checks = tuple(each for each in other.guards if each not in own.guards)
@@ -47,11 +53,15 @@ def with_backend(directive: Directive, own: Plan, other: Plan, report: ImportRep
     """Return `own` with the backend of `other`. Only the files keep the Cache-Control of `own`."""
     assert own.files, "internal error: the plan has no files"
     rest = tuple(each for each in own.headers.response if not each.is_cache_control)
-    if set(rest) != set(other.headers.response):
+    common = {each for each in own.headers.response if each in other.headers.response}
+    if {*rest, *common} != set(other.headers.response):
         report.changed(directive, "the files and the backend's responses get the headers of both locations")
+    only_own = tuple(each for each in own.headers.response if each not in common)
     return replace(
         own,
-        files=own.files._replace(cache_control=", ".join(_caching(own))),
+        files=own.files._replace(
+            cache_control=", ".join(_caching(replace(own, headers=HeaderRules(response=only_own))))
+        ),
         backend=other.backend,
         fallback=other.fallback,
         headers=replace(other.headers, response=rest).adding(*other.headers.response),

@@ -14,7 +14,7 @@ from lb.nginx_import.translation.plans import Plan
 from lb.nginx_import.translation.proxying import translate_proxy
 from lb.nginx_import.translation.responses import fixed_response
 from lb.nginx_import.translation.scripts import translate_fastcgi
-from lb.nginx_import.translation.static_files import translate_files
+from lb.nginx_import.translation.static_files import report_checks_of_missing_files, translate_files
 from lb.nginx_import.translation.templates import redirect_plugin, rewrite_plugin, table_redirects
 
 
@@ -38,6 +38,8 @@ class HandlingTranslator:
         """Follow the requests through nginx's access checks to their content."""
         guards = self.guards(state)
         if guards is None:
+            if state.if_missing and not state.answer and state.if_missing.find("rewrite"):
+                report_checks_of_missing_files(state.if_missing, self._report)
             plan = fixed_response(state, state.answer or Answer(state.location, 403), self._report)
         else:
             plan = self.content(state, guards)

@@ -8,7 +8,7 @@ from lb.nginx_import.semantics.conditions import DependsOnPathError
 from lb.nginx_import.semantics.locations import PASSES, PathKind
 from lb.nginx_import.semantics.processing import Processing
 from lb.nginx_import.semantics.report import UntranslatableError
-from lb.nginx_import.translation.combining import with_backend, with_checks
+from lb.nginx_import.translation.combining import joined_guards, with_backend, with_checks
 from lb.nginx_import.translation.headers import cache_control, response_rules
 from lb.nginx_import.translation.plans import Plan, Planner
 
@@ -30,7 +30,29 @@ def with_index(planner: Planner, state: Processing, plan: Plan) -> Plan:
         plan = _with_index_scripts(planner, state, plan)
     if plan.scripts and _SCRIPT in names and _PAGE in names[: names.index(_SCRIPT)]:
         report.changed(directives[0], f"in a directory that has both, {_SCRIPT} wins over {_PAGE}")
-    return _with_page_headers(planner, state, plan) if _PAGE in names and not state.jumps else plan
+    if _PAGE in names and paths.kind is PathKind.EXACT and not plan.scripts:
+        plan = _with_page_rules(planner, state, plan)
+    return (
+        _with_page_headers(planner, state, plan)
+        if _PAGE in names and plan.files and not state.jumps
+        else plan
+    )
+
+
+def _with_page_rules(planner: Planner, state: Processing, plan: Plan) -> Plan:
+    """Apply the rules of the page's location, which Accord would waive for the route of one directory."""
+    page = planner.rules.redirect_internally(state, state.location, state.variables.paths.text + _PAGE)
+    if page.location is state.location and not (page.answer or page.changes):
+        return plan
+    other = planner.plan(page)
+    if other.refuses:
+        return other
+    is_same_directory = plan.files and other.files and plan.files.directory == other.files.directory
+    if not is_same_directory or other.redirects or (not state.changes and other.rewrites != plan.rewrites):
+        raise UntranslatableError(
+            state.location, "its index page has a location that does not serve that file"
+        )
+    return replace(plan, guards=joined_guards(plan, other))
 
 
 def _with_page_headers(planner: Planner, state: Processing, plan: Plan) -> Plan:

@@ -113,10 +113,7 @@ def _replace_location(state: Processing, directive: Directive, uri: str) -> Tabl
     modifier, prefix = split_location(state.location)
     if modifier.startswith("~") or prefix.startswith("@") or directive.parent is not state.location:
         raise UntranslatableError(directive, "nginx does not accept a URI here")
-    last = state.changes[-1].directive if state.changes else None
-    if uri == prefix or (last and last.args[2:] == ("break",) and state.location in last.scopes()):
-        return None
-    return replace_prefix(prefix, uri)
+    return None if uri == prefix or state.has_left_location else replace_prefix(prefix, uri)
 
 
 def _fixed_host(rules: ServerRules, state: Processing, directive: Directive, address: str) -> str:

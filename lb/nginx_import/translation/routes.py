@@ -141,6 +141,8 @@ class _Sections:
                     paths = replace(paths, excluded=paths.excluded | {error.pattern})
                     continue
                 variants = [Variant((), (), closed_handling(error))]
+            if location.adds_slash:
+                variants = _only_redirect(variants, location.block)
             yield _Section(paths, location.source or location.block, variants)
             return
 
@@ -167,6 +169,17 @@ class _Sections:
             if is_splittable(error):
                 raise
             return [Variant((), (), closed_handling(error))]
+
+
+def _only_redirect(variants: list[Variant], block: Directive) -> list[Variant]:
+    """
+    Redirect `/a` to `/a/` even for the requests that the server refuses, which are then refused there.
+
+    If `/a` refused some requests, Accord would protect `/a/` and its index files from all of them.
+    """
+    others = [each.handling for each in variants if not each.handling.refuses]
+    is_only_redirect = others and all(each.rule is block for each in others)
+    return [Variant((), (), others[0])] if is_only_redirect else variants
 
 
 def _path_of(section: _Section, rules: ServerRules, exact: set[str], earlier: list[PathSet]) -> str:

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 from lb.nginx_import.semantics.locations import PathKind
 from lb.nginx_import.semantics.processing import Answer, Processing, ServerRules
-from lb.nginx_import.semantics.report import UntranslatableError
+from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
 from lb.nginx_import.syntax.tree import Directive
-from lb.nginx_import.translation.combining import with_fallback, within_mount
+from lb.nginx_import.translation.combining import joined_guards, with_fallback, within_mount
 from lb.nginx_import.translation.directories import find_mount
 from lb.nginx_import.translation.fallbacks import FileSearch, file_search
 from lb.nginx_import.translation.headers import cache_control, compresses, response_rules
@@ -22,6 +22,10 @@ def translate_files(planner: Planner, state: Processing, plan: Plan) -> Plan:
     rules, report = planner.rules, planner.rules.report
     search, other = _fallback(planner, state, plan)
     mount = find_mount(rules, state)
+    if mount and mount.source.name == "alias" and state.has_left_location:
+        raise UntranslatableError(mount.source, "nginx fails with 500 if alias follows rewrite with break")
+    if state.if_missing and other and any(each not in other.guards for each in plan.guards):
+        report_checks_of_missing_files(state.if_missing, report)
     if mount is None or not search.has_files:
         if search.is_redirect or mount is None:
             return _without_files(rules, state, search, plan, other)
@@ -46,6 +50,11 @@ def translate_files(planner: Planner, state: Processing, plan: Plan) -> Plan:
     elif search.fallback and not search.is_redirect and search.fallback.endswith((".html", ".htm")):
         plan = replace(plan, fallback=within_mount(search, tuple(mount.rewrites)))
     return with_index(planner, state, plan) if search.has_index else plan
+
+
+def report_checks_of_missing_files(condition: Directive, report: ImportReport) -> None:
+    """nginx runs an `if` before it checks access, but Accord looks for a file afterwards."""
+    report.changed(condition, "the access rules of its location also apply to missing files")
 
 
 def _fallback(planner: Planner, state: Processing, plan: Plan) -> tuple[FileSearch, Plan | None]:
@@ -75,7 +84,9 @@ def _without_files(
         if search.has_files and state.location.name == "location":
             rules.report.changed(state.location, "it has no root, so its requests get 404")
         return fixed_response(state, Answer(state.location, 404), rules.report)
-    plan = replace(other, guards=(*(each for each in own.guards if each not in other.guards), *other.guards))
+    plan = replace(other, guards=joined_guards(own, other))
+    if other.redirects and plan.guards != other.guards:
+        raise UntranslatableError(search.directive, "its fallback would redirect before the access rules run")
     if not search.fallback.startswith("/") or plan.response:
         return plan
     if plan.scripts and not plan.rewrites:

@@ -24,7 +24,7 @@ def main() -> int:
     parser.add_argument("--brief", action="store_true", help="print no translations")
     options = parser.parse_args()
     logging.disable(logging.WARNING)
-    gc.freeze()
+    gc.set_threshold(100_000)  # The default spends a tenth of the time on collections.
     totals: Counter[str] = Counter()
     kinds: Counter[str] = Counter()
     failures: dict[str, dict[int, Finding]] = {}

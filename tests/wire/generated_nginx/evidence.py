@@ -7,8 +7,9 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from urllib.parse import quote, unquote
 
-from lb.nginx_import.semantics.report import Remark
+from lb.nginx_import.semantics.report import Remark, Severity
 from lb.nginx_import.syntax.tree import Directive
+from lb.nginx_import.translation.drafts import CLOSED_RESPONSE
 from wire.generated_nginx.messages import Outcome, Request
 from wire.generated_nginx.nginx import Trace
 
@@ -24,6 +25,7 @@ class Evidence:
     Attributes:
         directives: All directives of the config, by their lines.
         ask_nginx: Sends another request to nginx.
+        ask_accord: Sends one to Accord.
     """
 
     request: Request
@@ -33,6 +35,7 @@ class Evidence:
     directives: dict[int, Directive]
     remarks: list[Remark]
     ask_nginx: Callable[[Request], tuple[Outcome, Trace]]
+    ask_accord: Callable[[Request], Outcome]
 
     @property
     def path(self) -> str:
@@ -60,6 +63,12 @@ class Evidence:
         ]
 
     @property
+    def is_closed(self) -> bool:
+        """Whether the request has met a route that the import has closed."""
+        has_remark = any(each.severity is Severity.CLOSED for each in self.remarks)
+        return has_remark and self.new.status == CLOSED_RESPONSE["status"]
+
+    @property
     def has_fallen_back(self) -> bool:
         """Whether `try_files`, `index` or `error_page` has sent the request to another location."""
         return len(self.before_fallback) < len(self.entered)
@@ -85,6 +94,8 @@ class Evidence:
             return True
         if any(each.find("proxy_pass") for each in blocks) or any(each.name == "return" for each in steps):
             return False
+        if self.trace.uri != self.path and any(self.trace.uri in x.args for x in steps[-1].find("try_files")):
+            return True
         if self.has_fallen_back and not any("403" in each.args for each in steps[-1].inherited("error_page")):
             return not steps[-1].inherited("internal") or self._is_rewritten
         return not self._meets_rule(steps) and (self.old.status >= 400 or self.has_fallen_back)
@@ -109,11 +120,11 @@ class Evidence:
         )
 
     def at(self, path: str, method: str = "GET") -> Evidence:
-        """Return what nginx does if the same client requests another path."""
+        """Return what happens if the same client requests another path."""
         query = self.request.target.removeprefix(self.request.path)
         request = self.request._replace(method=method, target=quote(path) + query, body="")
         old, trace = self.ask_nginx(request)
-        return replace(self, request=request, old=old, trace=trace)
+        return replace(self, request=request, old=old, new=self.ask_accord(request), trace=trace)
 
     def differences(self) -> Differences:
         """Return the aspects in which the outcomes differ."""

@@ -126,4 +126,4 @@ def _absolute_url(request: Request, location: str) -> str:
         location = f"{request.scheme}://{request.authority}{location}"
     elif "://" not in location:
         location = urljoin(request.url, location)
-    return re.sub(r"^(http://[^/:]+):80\b|^(https://[^/:]+):443\b", r"\1\2", location).removesuffix("?")
+    return re.sub(r"^(http://[^/:]+):80\b|^(https://[^/:]+):443\b", r"\1\2", location).rstrip("?&")

@@ -6,6 +6,7 @@ Each test has the words with which docs/reference/nginx-import.md describes it, 
 
 import re
 from collections.abc import Callable
+from dataclasses import replace
 from ipaddress import ip_address, ip_network
 from typing import NamedTuple
 
@@ -61,13 +62,15 @@ def _both_refuse(evidence: Evidence, _: str) -> bool:
     return evidence.old.is_refusal and evidence.new.is_refusal
 
 
-@_excuse("a directory without its final slash")
-def _directory_without_slash(evidence: Evidence, _: str) -> bool:
+@_excuse("a directory without its final slash", f"{RESPONSE}|header .*")
+def _directory_without_slash(evidence: Evidence, aspect: str) -> bool:
     old, new = evidence.old, evidence.new
     if _is_slash_redirect(evidence, old.status, old.location):
         is_static = not evidence.entered[-1].find("proxy_pass", "return")
-        return is_static and (new.is_refusal or _serves_as_at(evidence, evidence.path + "/missing"))
-    if evidence.lacks_file and _is_slash_redirect(evidence, new.status, new.location):
+        return is_static and (
+            aspect != RESPONSE or new.is_refusal or _serves_as_at(evidence, evidence.path + "/missing")
+        )
+    if (evidence.lacks_file or old.is_refusal) and _is_slash_redirect(evidence, new.status, new.location):
         return True
     # A prefix route for files also takes the path without its final slash.
     prefixes = (each.args[-1] for each in evidence.server.walk() if each.name == "location")
@@ -86,15 +89,25 @@ def _wider_protection(evidence: Evidence, _: str) -> bool:
     if evidence.new.reason == AMBIGUOUS_SPELLING:
         return True
     spellings = {path.lower(), path.lower().rstrip("/"), path.lower() + "/", path.rpartition(".")[0]}
-    spellings |= {path.removesuffix("index.html"), path + "index.html" * path.endswith("/")}
+    spellings |= {
+        path.removesuffix("index.html"),
+        path.removesuffix("/index.html"),
+        path + "index.html" * path.endswith("/"),
+    }
     spellings |= {path[: each.end()] for each in re.finditer(r"\.\w+(?=/)", path)}
     return evidence.new.is_refusal and any(_is_protected(evidence, each) for each in spellings - {"", path})
 
 
 def _is_protected(evidence: Evidence, path: str) -> bool:
-    other = evidence.at(path, evidence.request.method)
-    # A location without a directory becomes a fixed 404, which protects its path like a rule.
-    return other.is_refused_by_rule or (other.lacks_file and not other.entered[-1].inherited("root", "alias"))
+    """Whether a path is refused, if only for another method or without the client's headers."""
+    stranger = replace(evidence, request=evidence.request._replace(headers=()))
+    others = (x.at(path, method) for x in (evidence, stranger) for method in (evidence.request.method, "PUT"))
+    return any(each.is_refused_by_rule or each.is_closed or _has_no_directory(each) for each in others)
+
+
+def _has_no_directory(evidence: Evidence) -> bool:
+    """Such a location becomes a fixed 404, which protects its path like a rule."""
+    return evidence.lacks_file and not evidence.before_fallback[-1].inherited("root", "alias")
 
 
 @_excuse("A URL with the same file or backend path as a protected one")
@@ -140,8 +153,22 @@ def _post_for_error_page(evidence: Evidence, _: str) -> bool:
 def _fallback_is_revalidated(evidence: Evidence, aspect: str) -> bool:
     old, new = evidence.differences()[aspect]
     kept = [each for each in old if not each.startswith("max-age")]
-    is_fallback = evidence.lacks_file and evidence.trace.uri != evidence.path + "index.html"
+    lookups = (each for each in evidence.passed if each.name in ("try_files", "error_page", "rewrite"))
+    is_fallback = any(evidence.trace.uri in each.args for each in lookups)
     return is_fallback and not evidence.new.forwarded and set(new) == {"no-cache", *kept}
+
+
+@_excuse("A response after a login", "header cache-control")
+def _private_response(evidence: Evidence, aspect: str) -> bool:
+    has_login = any(each.args != ("off",) for each in evidence.passed if each.name == "auth_basic")
+    return has_login and "private" in evidence.differences()[aspect][1]
+
+
+@_excuse("A refusal after `if`, or a redirect from a `map`", "header .*")
+def _headers_of_conditional_response(evidence: Evidence, _: str) -> bool:
+    if evidence.old.is_refusal and evidence.new.is_refusal:
+        return any(each.name == "if" for each in evidence.entered)
+    return any(each.name == "return" and each.args[-1] == "$moved" for each in evidence.entered)
 
 
 @_excuse("A missing script or image")
@@ -155,6 +182,14 @@ def _other_spelling(evidence: Evidence, aspect: str) -> bool:
     old, new = evidence.differences()[aspect]
     is_unusual = evidence.request.path != evidence.path or (aspect != "location" and "//" in old)
     return is_unusual and normal_path(f"/{old}") == normal_path(f"/{new}")
+
+
+@_excuse("`$request_uri` in a condition", ".*")
+def _normalised_condition(evidence: Evidence, _: str) -> bool:
+    has_condition = any(x.name == "if" and "$request_uri" in x.args[0] for x in evidence.passed)
+    if not has_condition or evidence.request.path == evidence.path:
+        return False
+    return evidence.at(evidence.path, evidence.request.method).trace.lines != evidence.trace.lines
 
 
 @_excuse("`$host` in a header", "(backend )?header .*")

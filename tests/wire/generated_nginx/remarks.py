@@ -1,28 +1,81 @@
-"""Finds the remark of an import that announces a difference."""
+"""
+Finds the remark of an import that announces a difference.
+
+A remark excuses only what it says. One that is not known here excuses nothing.
+"""
+
+from collections.abc import Callable
 
 from lb.nginx_import.semantics.report import Remark, Severity
+from lb.nginx_import.syntax.tree import Directive
 from wire.generated_nginx.evidence import RESPONSE, Evidence
 
-
-def remark_about(evidence: Evidence, aspect: str) -> Remark | None:
-    """Return a remark about a directive that the request passes, and that can cause the difference."""
-    passed = (each for each in evidence.remarks if each.directive in evidence.passed)
-    return next((each for each in passed if _can_cause(each, evidence, aspect)), None)
+Test = Callable[[Evidence, str, Directive], bool]
 
 
-def _can_cause(remark: Remark, evidence: Evidence, aspect: str) -> bool:
-    name, args = remark.directive.name, remark.directive.args
-    header = args[0].lower() if args else ""
-    # A rule that is listed as lost, although a request reaches it, is a fault.
-    is_missing = remark.severity is Severity.CHANGED and aspect == RESPONSE and evidence.new.status == 404
-    causes = {
-        "add_header": aspect == f"header {header}",
-        "expires": aspect == "header cache-control",
-        "proxy_set_header": aspect == f"backend header {header}",
-        "error_page": evidence.has_fallen_back
-        and (remark.directive is evidence.error_page or str(evidence.new.status) in args[:-1]),
-        "index": evidence.path.endswith("/") and evidence.lacks_file,
-        "try_files": is_missing and evidence.lacks_file,
-        "location": is_missing and evidence.lacks_file,
-    }
-    return causes.get(name, False)
+def remark_about(evidence: Evidence, aspect: str) -> str:
+    """Return words of a remark that explains the difference, and whose directive the request passes."""
+    found = (
+        words
+        for remark in evidence.remarks
+        for words, test in _ANNOUNCED.items()
+        if words in _text(remark)
+        and remark.directive in evidence.passed
+        and test(evidence, aspect, remark.directive)
+    )
+    return next(found, "")
+
+
+def _text(remark: Remark) -> str:
+    return f"{remark.directive.name}: {remark.reason}"
+
+
+def _own_header(_: Evidence, aspect: str, directive: Directive) -> bool:
+    return aspect.endswith(f"header {directive.args[0].lower()}")
+
+
+def _any_header(_: Evidence, aspect: str, __: Directive) -> bool:
+    return aspect.startswith("header ")
+
+
+def _header_of_block(evidence: Evidence, aspect: str, block: Directive) -> bool:
+    return aspect.startswith("header ") and block in evidence.entered
+
+
+def _header_of_fallback(evidence: Evidence, aspect: str, _: Directive) -> bool:
+    return aspect.startswith("header ") and (evidence.has_fallen_back or evidence.lacks_file)
+
+
+def _backend_redirect(evidence: Evidence, aspect: str, _: Directive) -> bool:
+    return aspect == "location" and evidence.old.forwarded is not None
+
+
+def _missing_file_is_refused(evidence: Evidence, aspect: str, _: Directive) -> bool:
+    return aspect == RESPONSE and evidence.lacks_file and evidence.new.is_refusal
+
+
+def _other_index(evidence: Evidence, _: str, __: Directive) -> bool:
+    return evidence.lacks_file and (evidence.path.endswith("/") or evidence.trace.uri.endswith("/"))
+
+
+def _error_page_is_lost(evidence: Evidence, _: str, page: Directive) -> bool:
+    is_lost = any(each.directive is page and each.severity is Severity.LOST for each in evidence.remarks)
+    has_status = str(evidence.new.status) in page.args
+    return is_lost and (page is evidence.error_page or (evidence.has_fallen_back and has_status))
+
+
+_ANNOUNCED: dict[str, Test] = {
+    "so the header is not sent": _own_header,
+    "Accord sets this header itself": _own_header,
+    "these headers are not added": _header_of_block,
+    "get the headers of both locations": _any_header,
+    "the headers of the fallback page's location too": _any_header,
+    "the fallback page gets the headers of this location too": _header_of_fallback,
+    "gets its page without these headers": _header_of_fallback,
+    "the headers of the failed request's location": _header_of_fallback,
+    "the backend's redirects keep its own path": _backend_redirect,
+    "also apply to missing files": _missing_file_is_refused,
+    "a missing file gets 404": _missing_file_is_refused,
+    "Accord uses only index.html": _other_index,
+    "error_page: ": _error_page_is_lost,
+}

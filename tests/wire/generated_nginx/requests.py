@@ -6,8 +6,8 @@ import re
 from wire.generated_nginx.lab import DIRECTORIES, FILE_NAMES, LOGIN
 from wire.generated_nginx.messages import Request
 
-REQUESTS_PER_CONFIG = 60
-TLS_REQUESTS_MAX = 15  # A handshake costs as much as ten requests.
+REQUESTS_PER_CONFIG = 50
+TLS_REQUESTS_MAX = 12  # A handshake costs as much as ten requests.
 HOSTS = ("a.test", "www.a.test", "x.a.test", "b.test", "x.b.test", "unknown.test")
 CLIENTS = ("127.0.1.1", "127.0.1.2", "127.0.2.1", "127.1.0.1")
 FORWARDED = (

@@ -63,7 +63,9 @@ def compare(lab: Lab, config: str, requests: list[Request]) -> list[Finding]:
         with running_accord(lab, imported.text) as ask_accord:
             for request, (old, trace) in zip(requests, answers, strict=True):
                 new = ask_accord(request)
-                evidence = Evidence(request, old, new, trace, directives, imported.remarks, nginx.send)
+                evidence = Evidence(
+                    request, old, new, trace, directives, imported.remarks, nginx.send, ask_accord
+                )
                 findings += (Finding(config, imported, request, old, new, each) for each in judge(evidence))
     return findings
 

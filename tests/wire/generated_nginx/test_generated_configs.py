@@ -1,12 +1,72 @@
-"""A sample of the seeds. `make -f tools/Makefile nginx-import` runs many more."""
+"""A sample of the seeds, and hard cases. `make -f tools/Makefile nginx-import` runs many more seeds."""
 
 import pytest
 
-from wire.generated_nginx.lab import open_lab
-from wire.generated_nginx.search import compare_seed, shrink
-from wire.generated_nginx.verdicts import OPENED
+from wire.generated_nginx.lab import BACKENDS, open_lab
+from wire.generated_nginx.messages import Request
+from wire.generated_nginx.search import compare, compare_seed, shrink
+from wire.generated_nginx.verdicts import CLOSED, SAME
 
 pytestmark = pytest.mark.needs("nginx")
+
+APP = f"proxy_pass http://{BACKENDS[0]}"
+LOGIN = "auth_basic Staff; auth_basic_user_file /srv/users;"
+CASES = {
+    "the index of an exact location is refused": ("location / { deny all; } location = / { }", "/", SAME),
+    "the index of an exact location needs a login": (
+        f"location / {{ {LOGIN} }} location = / {{ }}",
+        "/",
+        SAME,
+    ),
+    "the index of an exact location is proxied": (f"location / {{ {APP}; }} location = / {{ }}", "/", CLOSED),
+    "a server's break keeps the prefix of proxy_pass out": (
+        f"rewrite ^/api/(.*)$ /api/v1/$1 break; location / {{ {APP}/inner/; }}",
+        "/api/7",
+        SAME,
+    ),
+    "alias fails after break": (
+        "location /app/ { rewrite ^/app/(.*)$ /$1 break; alias /srv/other/; }",
+        "/app/a.txt",
+        CLOSED,
+    ),
+    "a fallback redirects with the groups of its own path": (
+        "rewrite ^/docs/(.*)$ /app/$1 redirect; location / { try_files _ /docs/page.html; }",
+        "/7",
+        SAME,
+    ),
+    "a fallback redirects to its own path": (
+        "location / { try_files _ /docs/a.txt; } location /docs/ { return 302 /app$uri; }",
+        "/7",
+        SAME,
+    ),
+    "a fallback sees the client's $request_uri": (
+        "location /app/ { try_files _ /api/7; }"
+        f" location /api/ {{ if ($request_uri ~ ^/app/) {{ return 403; }} {APP}; }}",
+        "/app/7",
+        SAME,
+    ),
+    "a fallback sees no query": (
+        "location /app/ { try_files _ /api/7; }"
+        f" location /api/ {{ if ($arg_key != 1) {{ return 403; }} {APP}; }}",
+        "/app/7?key=1",
+        SAME,
+    ),
+    "a login precedes the redirect of a fallback": (
+        f"location / {{ {LOGIN} try_files _ @app; }} location @app {{ return 302 /docs$request_uri; }}",
+        "/7",
+        CLOSED,
+    ),
+    "a rule for methods leaves a proxied directory open": (
+        f"if ($request_method != GET) {{ return 405; }} location /api/ {{ {APP}; }}",
+        "/api/",
+        SAME,
+    ),
+    "files and their backend share one Cache-Control": (
+        f"add_header Cache-Control public; location / {{ try_files $uri @app; }} location @app {{ {APP}; }}",
+        "/a.txt",
+        SAME,
+    ),
+}
 
 
 @pytest.fixture(scope="module")
@@ -15,8 +75,16 @@ def lab(tmp_path_factory):
         yield opened
 
 
-@pytest.mark.parametrize("seed", range(15))
-def test_an_import_opens_no_request(lab, seed):
+@pytest.mark.parametrize("seed", range(20))
+def test_an_import_opens_nothing_and_lists_each_difference(lab, seed):
     for finding in compare_seed(lab, seed):
-        if finding.verdict.kind == OPENED:
+        if finding.verdict.fails:
             pytest.fail(shrink(lab, finding).describe(), pytrace=False)
+
+
+@pytest.mark.parametrize(("rules", "target", "kind"), CASES.values(), ids=CASES)
+def test_a_request_is_handled_as_in_nginx_or_closed(lab, rules, target, kind):
+    config = f"http {{ server {{ listen 80; root /srv/www; {rules} }} }}"
+    one_on_each_line = config.replace("; ", ";\n").replace("{ ", "{\n").replace("} ", "}\n")
+    [finding] = compare(lab, one_on_each_line, [Request(80, "a.test", "GET", target)])
+    assert finding.verdict.kind == kind, finding.describe()

@@ -2,8 +2,6 @@
 
 from typing import NamedTuple
 
-from lb.nginx_import.semantics.report import Severity
-from lb.nginx_import.translation.drafts import CLOSED_RESPONSE
 from wire.generated_nginx.evidence import RESPONSE, Evidence
 from wire.generated_nginx.on_purpose import on_purpose
 from wire.generated_nginx.remarks import remark_about
@@ -28,9 +26,7 @@ class Verdict(NamedTuple):
 
 def judge(evidence: Evidence) -> list[Verdict]:
     """Return a verdict for each difference, or else a single one."""
-    if evidence.new.status == CLOSED_RESPONSE["status"] and any(
-        each.severity is Severity.CLOSED for each in evidence.remarks
-    ):
+    if evidence.is_closed:
         return [Verdict(CLOSED)]
     return [
         Verdict(_kind(evidence, aspect), aspect, "" if aspect == RESPONSE else f"{old!r} became {new!r}")
@@ -44,5 +40,5 @@ def _kind(evidence: Evidence, aspect: str) -> str:
     if evidence.old.is_refusal and evidence.new.is_served:
         return OPENED  # No remark excuses this.
     if remark := remark_about(evidence, aspect):
-        return f"listed: {remark.directive.name}"
+        return f"listed: {remark}"
     return UNLISTED
