@@ -12,6 +12,7 @@ from lb.cli.toolkit.formats import (
 )
 from lb.cli.toolkit.output import colourize_state, echo, format_count
 from lb.support.duration import format_ms, format_short_duration
+from lb.telemetry.alarm_kinds import ALARMS
 
 SUBJECTS_LISTED_MAX = 3  # Maximum number of subjects listed for one kind of problem.
 BACKENDS_LISTED_MAX = 10  # Maximum number of problem backends listed; the rest are counted.
@@ -69,9 +70,10 @@ def _print_problems(data: api.Status, upstreams: list[api.Upstream]) -> None:
         age = f" for {_format_age(min(starts))}" if starts else ""
         subjects = dict.fromkeys(subject for each in group for subject in each["subjects"])
         echo(f"{label:<10} {kind} ({severity}){age}: {_abridge(list(subjects))}")
+        topic = ALARMS[kind].topic if kind in ALARMS else ""
         for each in group:
             is_local = each["instances"] in ([], [data["name"]])
-            if not (is_local and (kind.partition("-")[0], *each["subjects"]) in listed):
+            if not (is_local and (topic or kind, *each["subjects"]) in listed):
                 for line in (each["text"], *each["notes"]):
                     echo(f"  {line}")
 
