@@ -27,7 +27,7 @@ class Redirect(Plugin["Redirect.Config"]):
     """Redirects all requests, or only those whose path matches."""
 
     name = "redirect"
-    traits = PluginTraits(access="none", grants_by_path=False, redirects=True, answers_requests=True)
+    traits = PluginTraits(access="none", grants_by_path=False, answers_requests=True)
 
     @dataclass
     class Config:

@@ -2,7 +2,7 @@
 Redirects the exact paths that a table lists.
 
 Workers never read the file, which might be half-written: they get the table that
-`lb.config.files.redirect_tables` has checked.
+`lb.builtin.redirect_map.rows` has checked.
 """
 
 from dataclasses import dataclass
@@ -23,7 +23,7 @@ class RedirectMap(Plugin["RedirectMap.Config"], ExplainsVerdict):
     name = "redirect_map"
     # It claims neither `redirects` nor `answers_requests`, because a route's refusal still applies to all
     # other paths, and must count as protection.
-    traits = PluginTraits(access="none", grants_by_path=False, has_redirect_table=True)
+    traits = PluginTraits(access="none", grants_by_path=False)
 
     @dataclass
     class Config:

@@ -37,7 +37,6 @@ from lb.config.checks.lost_destinations import find_lost_destinations, lost_dest
 from lb.config.checks.lost_logins import find_lost_logins
 from lb.config.checks.lost_refusals import find_lost_refusals
 from lb.config.checks.open_relays import find_open_relay_errors, open_relay_warnings
-from lb.config.checks.placeholder_checks import find_leaking_placeholders
 from lb.config.checks.registry_limits import find_exceeded_limits
 from lb.config.checks.required_choices import find_missing_choices
 from lb.config.checks.route_nesting import RouteNesting
@@ -70,9 +69,8 @@ from lb.config.files.static_files import (
     script_directory_warnings,
     unreadable_file_warnings,
 )
-from lb.config.plugins.auth_service_checks import find_auth_service_errors
+from lb.config.plugins.builtin_checks import of_plugins
 from lb.config.plugins.login_tokens import check_login_tokens
-from lb.config.plugins.oidc_callbacks import find_unreachable_callbacks
 from lb.config.plugins.plugin_order import find_plugin_order_errors
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.schema import Config, Route
@@ -135,10 +133,10 @@ CHECKS: Final[CheckTable] = {
             check(check_acme_wildcards, _config),
             check(check_divided_upstreams, _config),
             first_that_fails(
-                check(find_failover_errors, _config),
-                check(find_fastcgi_errors, _config),
-                check(find_tcp_errors, _config),
-                check(find_ineffective_settings, _config),
+                [check(find_failover_errors, _config)],
+                [check(find_fastcgi_errors, _config), of_plugins(lambda checks: checks.fastcgi)],
+                [check(find_tcp_errors, _config)],
+                [check(find_ineffective_settings, _config), of_plugins(lambda checks: checks.effect)],
             ),
             check(find_zone_errors, _config),
             check(check_route_listeners, _config),
@@ -150,6 +148,7 @@ CHECKS: Final[CheckTable] = {
         ],
         [  # These refuse a config because it would leak, lose data or give a wrong result.
             check(find_missing_choices, _config),
+            of_plugins(lambda checks: checks.safety),
             check(find_open_relay_errors, _config),
             check(find_false_allow_lists, _nesting),
             check(find_incomplete_protection, _nesting),
@@ -195,12 +194,12 @@ CHECKS: Final[CheckTable] = {
     ],
     Stage.PLUGINS_VALIDATED: [
         [
-            check(find_plugin_order_errors, lambda subject: (*_config_and_entries(subject), subject.logins)),
-            check(find_auth_service_errors, _config_and_entries),
+            check(find_plugin_order_errors, lambda subject: (subject.config, subject.logins)),
+            of_plugins(lambda checks: checks.service),
             check(check_login_tokens, _config_and_entries),
         ],
-        [check(find_unreachable_callbacks, _config_and_entries)],
-        [check(find_leaking_placeholders, _config)],
+        [of_plugins(lambda checks: checks.routing)],
+        [of_plugins(lambda checks: checks.leaks)],
     ],
     Stage.FILES_READ: [
         [

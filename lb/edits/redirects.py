@@ -4,6 +4,7 @@ import re
 from typing import Final, NamedTuple
 
 from lb.config.sections.schema import Route
+from lb.traits.rules import RedirectRule, is_redirect
 
 _ABSOLUTE: Final = re.compile(
     r"(?P<scheme>[^:/]+)://(?P<host>[^:/?#{]*)[^/?#]*?(?P<path>\{path\})?(?:[/?#]|$)"
@@ -25,13 +26,13 @@ class Redirect(NamedTuple):
 
 def find_redirect(route: Route) -> Redirect | None:
     """Return the redirect with which a route answers every request, if it has one."""
-    entries = [each.settings for each in route.plugins if each.use == "redirect"]
-    total = [each for each in entries if not each.get("match")]
-    for settings in total:
-        if isinstance(to := settings.get("to"), str):
-            return _parse_target(to)
+    rules = [RedirectRule.of(each.settings) for each in route.plugins if is_redirect(each.use)]
+    total = [each for each in rules if not each.match]
+    for rule in total:
+        if rule.to:
+            return _parse_target(rule.to)
     # Behind a proxy, a site's routes have this entry too, and serve the requests that were encrypted.
-    if route.respond and not route.site and any(each.get("https") for each in total):
+    if route.respond and not route.site and any(each.https for each in total):
         return Redirect("HTTPS")
     return None
 

@@ -10,6 +10,8 @@ class PluginTraits:
     """
     The properties of a plugin on which the core depends. Those that affect protection have no default.
 
+    A trait must mean the same for any plugin that has it, so it implies no setting that it does not name.
+
     Attributes:
         access: What it checks to keep clients out: their "login", a "rule" about the user, or their
             "address". It is "none" if it does not control access, and "unknown" if it might.
@@ -20,8 +22,6 @@ class PluginTraits:
         service_url_keys: The settings with the URL of a service. It calls the first one that is set.
         service_upstream_key: The setting that may name an upstream to which it sends its own requests.
         rewrites_path: It changes the path that the backend gets.
-        redirects: It sends clients to another URL.
-        has_redirect_table: The config loader builds a table for it from its `paths` and `file`.
         answers_requests: It answers ordinary requests, so a route's fixed response is only a fallback.
         chooses_backend: It lets a client's requests select their backend.
         runs_in_maintenance: It runs on a route in maintenance mode, because a browser would otherwise hide
@@ -39,8 +39,6 @@ class PluginTraits:
     service_url_keys: tuple[str, ...] = ()
     service_upstream_key: str = ""
     rewrites_path: bool = False
-    redirects: bool = False
-    has_redirect_table: bool = False
     answers_requests: bool = False
     chooses_backend: bool = False
     runs_in_maintenance: bool = False

@@ -4,9 +4,11 @@ import json
 
 import pytest
 
+from lb.builtin.redirect_map import rows as row_module
+from lb.builtin.redirect_map.checks import attach_table
+from lb.builtin.redirect_map.rows import RowError, build_table, parse_rows
 from lb.config.display.diff import diff
-from lb.config.files import redirect_tables
-from lb.config.files.redirect_tables import RedirectTables, RowError, build_table, parse_rows
+from lb.config.files.redirect_tables import RedirectTables
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.fs.safe_open import ProtectedFiles
 
@@ -104,7 +106,7 @@ def test_mistakes_name_their_line(content, line, message):
 
 
 def test_rows_are_limited(monkeypatch):
-    monkeypatch.setattr(redirect_tables, "ROWS_MAX", 2)
+    monkeypatch.setattr(row_module, "ROWS_MAX", 2)
     with pytest.raises(RowError, match="more than 2"):
         build_table(parse_rows(b"/a /x\n/b /x\n/c /x"))
 
@@ -138,5 +140,5 @@ def test_rollout_cannot_publish_a_private_file(tmp_path):
     (file := tmp_path / "private").write_text("/a /secret\n")
     file.chmod(0o600)
     entry = PluginEntry(use="redirect_map").model_copy(update={"values": {"paths": {}, "file": str(file)}})
-    [error] = RedirectTables(ProtectedFiles([])).attach(entry, ())
+    [error] = attach_table(entry, (), RedirectTables(ProtectedFiles([])))
     assert "readable" in error.message

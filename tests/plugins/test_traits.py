@@ -2,6 +2,8 @@
 
 import dataclasses
 import runpy
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -9,6 +11,7 @@ import pytest
 from lb.config.plugins.discovery import discover_plugins
 from lb.plugin.loader import load_plugin_class
 from lb.traits import BUILTIN_TRAITS, traits_of
+from lb.traits.table import PLUGINS_WITH_CHECKS
 
 ROOT = Path(__file__).parents[2]
 
@@ -23,6 +26,22 @@ def classes():
 
 def test_table_has_the_declaration_of_every_builtin_plugin(classes):
     assert {name: cls.traits for name, cls in classes.items()} == BUILTIN_TRAITS, "run `make docs`"
+
+
+def test_table_lists_every_plugin_with_checks():
+    found = {each.parent.name for each in ROOT.glob("lb/builtin/*/checks.py")}
+    assert found == set(PLUGINS_WITH_CHECKS), "run `make docs`"
+    assert found <= BUILTIN_TRAITS.keys()
+
+
+def test_only_the_checks_of_the_plugins_in_use_are_imported(tmp_path):
+    site = '[site.shop]\nhost = "shop.test"\ntls = false\nbackends = "127.0.0.1:9001"\n'
+    (file := tmp_path / "lb.toml").write_text(site + 'plugins = ["trace", "request_id"]\n')
+    code = f"import sys; from lb.config.load import load; load({str(file)!r}, {{}}); print(*sys.modules)"
+    imported = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert [each for each in imported if each.startswith("lb.builtin.") and each.endswith("checks")] == [
+        "lb.builtin.trace.checks"
+    ]
 
 
 def test_declarations_agree_with_the_classes(classes):

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+from lb.traits.table import PLUGINS_WITH_CHECKS
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -129,12 +131,19 @@ def cycles(graph: dict[str, set[str]]) -> set[frozenset[str]]:
     return {frozenset(each for each in reach[name] if name in reach[each]) for name in graph} - {frozenset()}
 
 
+IMPORTED_BY_NAME = {
+    "lb.config.plugins.builtin_checks": [
+        Import(f"lb.builtin.{name}.checks", 0, typing_only=False) for name in PLUGINS_WITH_CHECKS
+    ],
+}
+
+
 def closure(start: str) -> dict[str, str]:
     """Return everything that `start` imports transitively, each with its importer."""
     found, left = {start: "the start"}, [start]
     while left:
         source = modules()[left.pop()]
-        for imported in imports_of(source):
+        for imported in (*imports_of(source), *IMPORTED_BY_NAME.get(source.module, ())):
             if imported.typing_only:
                 continue
             parts = imported.name.split(".")

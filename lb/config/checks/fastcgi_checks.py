@@ -95,14 +95,6 @@ def _check_fastcgi_route(route: Route, names: set[str], config: Config) -> Itera
     yield from _check_fallback(route)
     if route.upgrade and non_default_keys(route, "upgrade"):
         yield no_effect_finding("upgrade", f"{_WITH_FASTCGI}, because a script cannot take over a connection")
-    for index, entry in enumerate(route.plugins):
-        if entry.use == "rewrite" and entry.settings.get("strip_prefix"):
-            yield error_at_key(
-                ("plugins", index, "strip_prefix"),
-                f"strip_prefix cannot be used {_WITH_FASTCGI}, because the application would generate links"
-                " without the prefix",
-                "remove it: a route with its own files or fastcgi.root maps its path to that directory",
-            )
 
 
 def _check_fallback(route: Route) -> Iterator[ConfigFinding]:

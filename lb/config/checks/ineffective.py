@@ -11,7 +11,6 @@ cases are harmless and are accepted (see docs/design/decisions/0068-accepted-set
 """
 
 import os
-import re
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
@@ -19,7 +18,7 @@ from operator import attrgetter
 from typing import Final
 
 from lb.config.sections.listeners import ListenerLimits
-from lb.config.sections.plugin_sections import PluginEntry, iter_plugin_entries
+from lb.config.sections.plugin_sections import iter_plugin_entries
 from lb.config.sections.schema import Config, Health, Listener, Route, Upstream
 from lb.config.sections.store import parse_store_url
 from lb.config.sections.upstreams import CHECK_TYPES
@@ -29,9 +28,6 @@ from lb.config.values.addresses import parse_backend_address
 from lb.config.values.quantities import Size
 from lb.config.values.section import Section, cached_per_section, fixed_default
 from lb.config.values.value_errors import quote_value
-from lb.errors import ClientError
-from lb.http.paths import decode_punctuation, normalise_aggressively, normalise_path
-from lb.http.routes.route_patterns import normalise_path_pattern
 from lb.model import SITE_PLACEHOLDER, TCP
 from lb.telemetry.access_log_format import FIELDS, HEADER_FIELDS, TEMPLATE_FIELDS, Redaction, parse_template
 from lb.telemetry.json_template import DEFAULT_FIELDS
@@ -55,8 +51,6 @@ _HEALTH_KEY_TYPES: Final = {
     "host": ("http", "grpc"),
     "service": ("grpc",),
 }
-# The text that starts every match of an anchored regular expression without alternatives.
-_LITERAL_START: Final = re.compile(r"~\^([A-Za-z0-9_/-]*)(?![?*{])[^|]*")
 _REMOVE: Final = "remove it"
 _BUILTIN_DEFAULTS: Final = Upstream(health=Health())
 _NO_DEFAULTS: Final = Upstream()
@@ -75,7 +69,6 @@ def find_ineffective_settings(config: Config) -> Iterator[ConfigFinding]:
         if found := tuple(_check_route_and_plugins(route, config)):
             yield from prepend_key_path(("route", name), found)
     for path, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
-        yield from prepend_key_path(path, _check_trace_plugin_endpoint(entry))
         if entry.id is not None and not (path[0] == "route" and config.route[str(path[1])].site):
             yield from prepend_key_path(path, [no_effect_finding("id", "outside a site")])
     defaults = config.upstream_defaults or _NO_DEFAULTS
@@ -307,9 +300,9 @@ def _check_route_and_plugins(route: Route, config: Config) -> Iterator[ConfigFin
         if each.path[0] not in route.inherited:
             yield each
     for index, entry in enumerate(route.plugins):
-        if not entry.owner:
-            yield from prepend_key_path(("plugins", index), _check_route_plugin(entry, route, config))
-            yield from prepend_key_path(("plugins", index), _check_strip_prefix(index, route, config))
+        if entry.traits.chooses_backend and not entry.owner and not config.destinations(route):
+            message = f"the {entry.use} plugin has no effect on a route without an upstream"
+            yield error_at_key(("plugins", index), message, _REMOVE)
 
 
 def _check_route(route: Route, config: Config) -> Iterator[ConfigFinding]:
@@ -341,81 +334,6 @@ def _check_route(route: Route, config: Config) -> Iterator[ConfigFinding]:
                 yield no_effect_finding(
                     key, "on a route that matches neither GET nor HEAD", 'add "GET" to method'
                 )
-
-
-def _check_trace_plugin_endpoint(entry: PluginEntry) -> Iterator[ConfigFinding]:
-    """Check what a plugin cannot check itself, because it does not see which keys were written."""
-    settings = entry.settings
-    if entry.use == "trace" and "endpoint" not in settings:  # An empty one turns exporting off.
-        for key in ("sample", "service"):
-            if key in settings:
-                hint = 'add endpoint = "http://127.0.0.1:4318/v1/traces"'
-                yield no_effect_finding(key, "without an endpoint to export spans to", hint)
-
-
-def _check_route_plugin(entry: PluginEntry, route: Route, config: Config) -> Iterator[ConfigFinding]:
-    """Check a built-in plugin against the route that it is on."""
-    upstreams = [config.upstream[name] for name in config.destinations(route)]
-    # A rewrite also has an effect through later plugins, and through the redirects that it reverses.
-    only_rewrites = (
-        entry.use == "rewrite" and entry is route.plugins[-1] and "redirects" not in entry.settings
-    )
-    replaces_host = upstreams and all(each.host_header != "preserve" for each in upstreams)
-    if entry.traits.chooses_backend and not upstreams:
-        yield error_at_key(
-            (), f"the {entry.use} plugin has no effect on a route without an upstream", _REMOVE
-        )
-    elif only_rewrites and route.respond is not None:
-        yield error_at_key(
-            (),
-            "the rewrite plugin has no effect on a fixed response",
-            "remove it; to redirect to a rewritten path, use the redirect plugin",
-        )
-    elif only_rewrites and "host" in entry.settings and replaces_host:
-        yield no_effect_finding(
-            "host", "here, because the upstream's host_header replaces it", "remove one of them"
-        )
-
-
-def _check_strip_prefix(index: int, route: Route, config: Config) -> Iterator[ConfigFinding]:
-    """Find a `strip_prefix`, in the route's plugin at `index`, that no request of the route has."""
-    entry = route.plugins[index]
-    written = entry.settings.get("strip_prefix")
-    if entry.use != "rewrite" or not route.path or not isinstance(written, str):
-        return
-    listeners = [config.listener[name] for name in route.listener or config.listener]
-    earlier = [
-        *config.plugins.use,
-        *(use for each in listeners for use in each.plugins),
-        *route.plugins[:index],
-    ]
-    if any(use.traits.rewrites_path or config.plugins.dirs or config.plugins.enable for use in earlier):
-        return  # An earlier plugin may change the path.
-    try:
-        prefix = _canonical_url_prefix(normalise_path(written))
-    except ClientError:
-        return  # The plugin reports an invalid path, and also a wildcard.
-    if "*" not in written and not any(_may_match_under_prefix(pattern, prefix) for pattern in route.path):
-        yield no_effect_finding(
-            "strip_prefix",
-            f"here, because no path that this route matches is {quote_value(written)} or lies below it",
-            "use whole segments from the start of the route's path, or remove it",
-        )
-
-
-def _may_match_under_prefix(pattern: str, prefix: str) -> bool:
-    """Whether a route's path pattern may match a path below `prefix`, which ends with a slash."""
-    if pattern[0] == "~":
-        literal = _LITERAL_START.fullmatch(pattern)
-        start = literal[1] if literal else ""
-    else:
-        start = _canonical_url_prefix((normalise_path_pattern(pattern) or "").removeprefix("="))
-    return start.startswith(prefix) or (pattern[0] != "=" and prefix.startswith(start))
-
-
-def _canonical_url_prefix(path: str) -> str:
-    """Return one spelling for all equivalents of a normalised path, with a trailing slash."""
-    return decode_punctuation(normalise_aggressively(path)).rstrip("/") + "/"
 
 
 @cached_per_section

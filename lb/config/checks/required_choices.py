@@ -1,43 +1,18 @@
 """Rejects a config that leaves out a setting for which no default is safe."""
 
-import json
-import re
 from collections.abc import Iterator
-from typing import Final
 
 from lb.config.checks.ineffective import overridden_keys
 from lb.config.checks.tcp_checks import BALANCING_KEYS
-from lb.config.sections.plugin_sections import iter_plugin_entries
-from lb.config.sections.schema import Config, Route, Upstream
+from lb.config.sections.schema import Config, Upstream
 from lb.config.source.findings import ConfigFinding, error_at_key
 from lb.config.values.addresses import parse_backend_address
-from lb.http.routes.route_patterns import host_matches
-
-_TARGET_HOST: Final = re.compile(r"(?:https?|\{scheme\})://(\[[^]]*\]|(?:\{host\}|[^/:?#{])+)")
 
 
 def find_missing_choices(config: Config) -> Iterator[ConfigFinding]:
     """Yield an error for each such setting. The config must be otherwise valid, except for its plugins."""
     yield from _check_tokens(config)
     yield from _check_databases(config)
-    for path, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
-        settings = entry.settings if entry.use in ("jwt", "redirect") else {}
-        if entry.use == "jwt" and settings.get("jwks_url") and "issuer" not in settings:
-            yield error_at_key(
-                (*path, "jwks_url"),
-                "jwks_url requires issuer, because a provider may sign other tenants' tokens with these keys",
-                'add issuer = "https://login.example.com" with the iss claim of your tokens, or issuer = []'
-                " to accept any",
-            )
-        elif entry.use == "redirect" and isinstance(to := settings.get("to"), str):
-            route = config.route[str(path[1])] if path[0] == "route" else None
-            if _loses_query(to) and _leaves_host(to, route):
-                yield error_at_key(
-                    (*path, "to"),
-                    "this redirect takes the path to another host but drops the query, which breaks links",
-                    f"write to = {_with_query(to, '?{query}')} to keep it, or to = {_with_query(to, '?')} to"
-                    " drop it",
-                )
 
 
 def _check_tokens(config: Config) -> Iterator[ConfigFinding]:
@@ -87,26 +62,3 @@ def _may_have_two_redis_masters(upstream: Upstream) -> bool:
         return False
     backends = upstream.backends or []
     return len(backends) != 1 or bool(parse_backend_address(backends[0].address).service)
-
-
-def _loses_query(to: str) -> bool:
-    return "{path}" in to and "?" not in to and "{query}" not in to
-
-
-def _leaves_host(to: str, route: Route | None) -> bool:
-    """Whether a redirect leads to another host. `route` is None for a listener's or a global plugin."""
-    found = _TARGET_HOST.match(to)
-    if found is None or found[1] == "{host}":
-        return False
-    if route is None:
-        return True
-    target = found[1].lower().removesuffix(".")
-    if target in route.host:
-        return False
-    # A route for many hosts may get only this one. If it matches a parameter, it exists to remove that.
-    return not (route.query and any(host_matches(each, target) for each in route.host or [target]))
-
-
-def _with_query(to: str, query: str) -> str:
-    url, separator, fragment = to.partition("#")
-    return json.dumps(url + query + separator + fragment, ensure_ascii=False)

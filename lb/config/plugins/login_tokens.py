@@ -8,29 +8,27 @@ If Accord reaches the provider directly, a token for its upstream must still set
 users send their passwords there.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Final
 from urllib.parse import urlsplit
 
 from lb.config.checks.cross_checks import missing_networks_error
 from lb.config.checks.route_models import RoutePath
+from lb.config.plugins.builtin_checks import Entries, checks_of
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.schema import Config, Route
 from lb.config.source.findings import ConfigFinding, warning
-from lb.config.source.toml_positions import Path
 from lb.config.values.addresses import parse_backend_address, parse_listen_address
 from lb.http.routes.host_patterns import patterns_that_cover
 from lb.http.routes.route_patterns import path_matches
 from lb.model import TCP
 
-# Only the discovery document names the token endpoint, which is usually next to it.
-_PROVIDER_PATHS: Final = ("/.well-known/openid-configuration", "/token")
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _LOOPBACK: Final = ("127.0.0.1", "::1")
 _ANY_HOST: Final = ""
 
 
-def check_login_tokens(config: Config, entries: Mapping[Path, PluginEntry]) -> list[ConfigFinding]:
+def check_login_tokens(config: Config, entries: Entries) -> list[ConfigFinding]:
     """Return the errors and the warnings for such tokens, given the validated `entries`."""
     errors: dict[int, ConfigFinding] = {}
     warnings = []
@@ -56,7 +54,7 @@ def check_login_tokens(config: Config, entries: Mapping[Path, PluginEntry]) -> l
     return [*errors.values(), *warnings]
 
 
-def _provider_upstreams(config: Config, entries: Mapping[Path, PluginEntry]) -> Iterator[tuple[str, str]]:
+def _provider_upstreams(config: Config, entries: Entries) -> Iterator[tuple[str, str]]:
     """Yield each upstream through which users reach a login's provider, with the plugin. They may repeat."""
     serving: dict[tuple[str, str], set[str]] = {}
     for path, entry in entries.items():
@@ -64,7 +62,7 @@ def _provider_upstreams(config: Config, entries: Mapping[Path, PluginEntry]) -> 
             if not (url := (entry.values or {}).get(key)):
                 continue
             if (key, url) not in serving:
-                pages = [url.rstrip("/") + each for each in _PROVIDER_PATHS] if key == "issuer" else []
+                pages = _urls_of_service(entry, url) if key == "issuer" else []
                 behind = (name for each in pages for name in _upstreams_behind(config, each))
                 serving[key, url] = {*behind, *_upstreams_with_backend(config, url)}
             protected = config.destinations(config.route[str(path[1])]) if path[0] == "route" else []
@@ -90,7 +88,11 @@ def _login_url_keys(entry: PluginEntry) -> tuple[str, ...]:
     return entry.traits.service_url_keys if entry.traits.access == "login" else ()
 
 
-def _login_upstreams(config: Config, entries: Mapping[Path, PluginEntry]) -> Iterator[tuple[str, str, str]]:
+def _urls_of_service(entry: PluginEntry, url: str) -> list[str]:
+    return [url.rstrip("/") + each for each in checks_of(entry.use).provider_paths] or [url]
+
+
+def _login_upstreams(config: Config, entries: Entries) -> Iterator[tuple[str, str, str]]:
     """Yield each upstream that serves a login's URL, with the plugin and the URL's key. They may repeat."""
     serving: dict[tuple[str, str], set[str]] = {}
     for path, entry in entries.items():
@@ -100,7 +102,7 @@ def _login_upstreams(config: Config, entries: Mapping[Path, PluginEntry]) -> Ite
             continue
         url = values[key]
         if (entry.use, url) not in serving:
-            urls = [url.rstrip("/") + each for each in _PROVIDER_PATHS] if entry.use == "oidc" else [url]
+            urls = _urls_of_service(entry, url)
             serving[entry.use, url] = {name for each in urls for name in _upstreams_behind(config, each)}
         protected = config.destinations(config.route[str(path[1])]) if path[0] == "route" else []
         for name in sorted(serving[entry.use, url]):

@@ -47,15 +47,20 @@ def inherited_plugins(
         if entry.traits.chooses_backend and not has_upstream:
             continue
         table, overridden = written.value, of_route | of_site if written.is_shared else of_route
-        if entry.use == "headers" and overridden:
+        if changes_headers(entry) and overridden:
             table = _without_response_headers(table, overridden)
         if table:
             found.append(Written(table, written.path))
     return found
 
 
+def changes_headers(entry: PluginEntry) -> bool:
+    """Whether an entry is one of `headers`, which a route inherits header by header."""
+    return entry.use == "headers"
+
+
 def _headers_replaced_by(entries: Iterable[PluginEntry]) -> set[str]:
-    return {name for each in entries if each.use == "headers" for name in _replaced_headers(each)}
+    return {name for each in entries if changes_headers(each) for name in _replaced_headers(each)}
 
 
 def _replaced_headers(entry: PluginEntry) -> list[str]:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from lb.config.checks.route_nesting import RouteNesting
 from lb.config.files.certificates import CheckedPairs
-from lb.config.sections.plugin_sections import PluginEntry
+from lb.config.sections.plugin_sections import PluginEntry, iter_plugin_entries
 from lb.config.sections.schema import Config
 from lb.config.sites.output import Expansion
 from lb.config.source.findings import LISTED_MAX, ConfigFinding, errors_in, warning
@@ -39,7 +39,7 @@ class Subject:
 
     Attributes:
         has_errors: The config lacks invalid values that `files.tree` has, or has other errors.
-        entries: The validated plugin entries. `logins` names the plugins that authenticate users.
+        logins: The names of the plugins that authenticate users.
         at_start: See `load`, also for `retry_s`.
         checked_pairs: Receives the valid certificates.
     """
@@ -48,7 +48,6 @@ class Subject:
     files: ConfigFiles
     expansion: Expansion = field(default_factory=lambda: Expansion({}))
     has_errors: bool = False
-    entries: Mapping[Path, PluginEntry] = field(default_factory=dict)
     logins: set[str] = field(default_factory=set)
     at_start: bool = False
     retry_s: float = 0.0
@@ -58,6 +57,19 @@ class Subject:
     def nesting(self) -> RouteNesting:
         """The index of the routes."""
         return RouteNesting(self.config)
+
+    @cached_property
+    def entries(self) -> dict[Path, PluginEntry]:
+        """The plugin entries, by their key paths."""
+        return dict(iter_plugin_entries(self.config.plugins, self.config.listener, self.config.route))
+
+    @cached_property
+    def entries_by_plugin(self) -> dict[str, dict[Path, PluginEntry]]:
+        """The `entries` of each plugin in use."""
+        found: dict[str, dict[Path, PluginEntry]] = {}
+        for path, entry in self.entries.items():
+            found.setdefault(entry.use, {})[path] = entry
+        return found
 
 
 class Check(NamedTuple):
@@ -78,9 +90,9 @@ def check[*Ts](
     return Check(find.__name__, lambda subject: find(*inputs(subject)))
 
 
-def first_that_fails(*checks: Check) -> Check:
+def first_that_fails(*rounds: Sequence[Check]) -> Check:
     """Return a row for checks that would report the same mistake in different words."""
-    return Check("", lambda subject: _run_rounds([[each] for each in checks], subject))
+    return Check("", lambda subject: _run_rounds(rounds, subject))
 
 
 def shortened(row: Check) -> Check:

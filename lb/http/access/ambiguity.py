@@ -56,6 +56,7 @@ from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
 from lb.http.work_budget import SHORT_PATH_CHARS_MAX, STEP_WORK, charge, current_budget
 from lb.model import PHP_INDEX, Route
 from lb.traits import traits_of
+from lb.traits.rules import is_redirect
 
 AMBIGUOUS_PATH: Final = (
     "the path is ambiguous: it matches two routes, depending on how a backend reads"
@@ -403,7 +404,7 @@ def _destination(match: Match) -> object:
     route = match.route or _DEFAULT_ROUTE
     files = route.files and replace(route.files, cache_control="", has_access_control=False)
     prefix = mount_prefix(route.mount_path) if route.files or route.fastcgi else ""
-    rewrites = [use.settings for use in route.plugins if use.traits.redirects or use.traits.rewrites_path]
+    rewrites = [use.settings for use in route.plugins if is_redirect(use.plugin) or use.traits.rewrites_path]
     return match.kind, match.upstream, route.split, files, route.fastcgi, prefix, rewrites
 
 

@@ -1,10 +1,13 @@
 """Checks that the provider's redirect reaches an `oidc` entry that can finish each entry's login."""
 
+# Not compiled: only the config loader runs it.
+
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from lb.config.checks.route_models import RoutePath
+from lb.config.plugins.builtin_checks import Entries
 from lb.config.sections.plugin_sections import PluginEntry
 from lb.config.sections.schema import Config
 from lb.config.source.findings import ConfigFinding, error_at_key
@@ -33,19 +36,11 @@ class _Login(NamedTuple):
         return [key for key in _LOGIN_KEYS if self.get(key) != other.get(key)]
 
 
-def find_unreachable_callbacks(config: Config, entries: Mapping[Path, PluginEntry]) -> list[ConfigFinding]:
-    """
-    Return an error for each `oidc` entry whose login cannot finish, or whose domain has no effect.
-
-    `entries` has the validated entries of all plugins, by key path.
-    """
+def find_unreachable_callbacks(config: Config, entries: Entries) -> list[ConfigFinding]:
+    """Return an error for each entry whose login cannot finish, or whose domain has no effect."""
     logins = [
-        _Login(path, str(path[1]) if path[0] == "route" else "", entry)
-        for path, entry in entries.items()
-        if entry.use == "oidc"
+        _Login(path, str(path[1]) if path[0] == "route" else "", each) for path, each in entries.items()
     ]
-    if not logins:
-        return []
     callbacks = _Callbacks(config, logins)
     return [each for login in logins for each in callbacks.check(login)]
 

@@ -1,13 +1,15 @@
-"""Checks the service of each `forward_auth` entry against the rest of the config."""
+"""Checks the service of each `forward_auth` entry, and the rules that use its claims."""
+
+# Not compiled: only the config loader runs it.
 
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from lb.config.sections.plugin_sections import PluginEntry
+from lb.config.plugins.builtin_checks import Entries, PluginChecks
 from lb.config.sections.runtime_hosts import describe_divided_upstream
 from lb.config.sections.schema import Config
-from lb.config.source.findings import ConfigFinding
+from lb.config.source.findings import ConfigFinding, error_at_key
 from lb.config.source.toml_positions import Path
 from lb.config.values.addresses import parse_listen_address
 from lb.config.values.value_errors import quote_value
@@ -18,11 +20,11 @@ from lb.support.error_text import did_you_mean
 _LOOPBACK: Final = ("127.0.0.1", "::1")
 
 
-def find_auth_service_errors(config: Config, entries: Mapping[Path, PluginEntry]) -> Iterator[ConfigFinding]:
+def find_auth_service_errors(config: Config, entries: Entries) -> Iterator[ConfigFinding]:
     """Yield the errors of the validated `entries`. An entry that routes inherit is checked once."""
     seen: set[object] = set()
     for path, entry in entries.items():
-        if entry.use != "forward_auth" or entry.values is None or (entry.owner or path) in seen:
+        if entry.values is None or (entry.owner or path) in seen:
             continue
         seen.add(entry.owner or path)
         if entry.values["upstream"]:
@@ -88,3 +90,14 @@ def _own_listener(config: Config, url: str) -> str:
             if not address.path and address.port == port and (is_site or is_local):
                 return name
     return ""
+
+
+def find_nested_claims(path: Path, allow: Mapping[str, object]) -> Iterator[ConfigFinding]:
+    """Yield an error for each nested claim in the rule at `path`."""
+    for name, value in allow.items():
+        if isinstance(value, dict):
+            message = "the claims of forward_auth are response headers, so they cannot be nested"
+            yield error_at_key((*path, name), message, 'name a header, as in allow.Remote-Groups = "admins"')
+
+
+CHECKS: Final = PluginChecks(service=find_auth_service_errors, claims=find_nested_claims)
