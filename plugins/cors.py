@@ -11,7 +11,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from lb.builtin.cors.hooks import CorsHooks, Origins
-from lb.plugin import Duration, HeaderName, Plugin, option
+from lb.plugin import Duration, HeaderName, Plugin, SettingError, option
 from lb.traits import PluginTraits
 
 _METHOD: Final = re.compile(r"[A-Za-z][A-Za-z_-]*")
@@ -52,23 +52,31 @@ class Cors(Plugin["Cors.Config"]):
 
         def __post_init__(self) -> None:
             if not self.origins:
-                raise ValueError("origins must not be empty, or every cross-origin request would be rejected")
+                raise SettingError(
+                    "origins", "origins must not be empty, or every cross-origin request would be rejected"
+                )
             if "*" in self.origins and len(self.origins) > 1:
-                raise ValueError('"*" already allows every origin; remove the other entries')
+                raise SettingError(
+                    "origins", 'origins: "*" already allows every origin; remove the other entries'
+                )
             if "*" in self.origins and self.credentials:
-                raise ValueError(
-                    'credentials cannot be allowed for every origin; list the origins instead of "*"'
+                raise SettingError(
+                    ("credentials", "origins"),
+                    'credentials cannot be allowed for every origin; list the origins instead of "*"',
                 )
             if "null" in self.origins and self.credentials:
-                raise ValueError(
-                    'the origin "null" cannot be allowed with credentials, because any page can use it'
+                raise SettingError(
+                    ("origins", "credentials"),
+                    'origins: the origin "null" cannot be allowed with credentials, because any page can'
+                    " use it",
                 )
             for method in self.methods:
                 _validate_method(method)
             if "*" in self.expose and self.credentials:
-                raise ValueError(
-                    'the setting "expose" must not contain "*" if credentials are allowed, '
-                    "because browsers then ignore it; list the headers instead"
+                raise SettingError(
+                    ("expose", "credentials"),
+                    'expose: the setting "expose" must not contain "*" if credentials are allowed, '
+                    "because browsers then ignore it; list the headers instead",
                 )
             for origin in self.origins:
                 if origin not in ("*", "null"):
@@ -93,26 +101,31 @@ class Cors(Plugin["Cors.Config"]):
 
 def _validate_method(method: str) -> None:
     if not _METHOD.fullmatch(method):
-        raise ValueError(f"{method!r} is not a valid HTTP method")
+        raise SettingError("methods", f"methods: {method!r} is not a valid HTTP method")
     if method != method.upper() and method.upper() in _STANDARD_METHODS:
-        raise ValueError(f'methods are case-sensitive in browsers; write "{method.upper()}"')
+        raise SettingError("methods", f'methods are case-sensitive in browsers; write "{method.upper()}"')
 
 
 def _validate_origin(origin: str) -> None:
     """Raise ValueError if a configured origin is not in the form that browsers send."""
     parts = urlsplit(origin.replace("*.", "", 1))
     if not parts.scheme or not parts.netloc or parts.path or parts.query or parts.fragment:
-        raise ValueError(
-            f'{origin!r} is not a valid origin; write it without a path, like "https://a.example"'
+        raise SettingError(
+            "origins",
+            f'origins: {origin!r} is not a valid origin; write it without a path, like "https://a.example"',
         )
     if "*" in origin and (origin.count("*") > 1 or "://*." not in origin):
-        raise ValueError(f'{origin!r}: a wildcard must be the whole first label, like "https://*.a.example"')
+        raise SettingError(
+            "origins",
+            f'origins: {origin!r}: a wildcard must be the whole first label, like "https://*.a.example"',
+        )
     if not _AUTHORITY.fullmatch(parts.netloc) or not origin.endswith(parts.netloc) or origin[0].isspace():
-        raise ValueError(
-            f"{origin!r} is not an origin that a browser can send; write only the scheme, an ASCII host"
-            " and an optional port"
+        raise SettingError(
+            "origins",
+            f"origins: {origin!r} is not an origin that a browser can send; write only the scheme, an"
+            " ASCII host and an optional port",
         )
     if (port := _DEFAULT_PORTS.get(parts.scheme)) and origin.endswith(port):
-        raise ValueError(
-            f'browsers omit the default port from an origin; write "{origin.removesuffix(port)}"'
+        raise SettingError(
+            "origins", f'browsers omit the default port from an origin; write "{origin.removesuffix(port)}"'
         )

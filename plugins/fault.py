@@ -5,7 +5,7 @@ from collections.abc import Awaitable
 from dataclasses import dataclass
 from typing import Final
 
-from lb.plugin import Duration, HeaderName, Plugin, Reply, Request, Share, option, reply
+from lb.plugin import Duration, HeaderName, Plugin, Reply, Request, SettingError, Share, option, reply
 from lb.plugin.setting_checks import check_readable_header
 from lb.traits import PluginTraits
 
@@ -38,17 +38,22 @@ class Fault(Plugin["Fault.Config"]):
 
         def __post_init__(self) -> None:
             if not 400 <= self.status <= 599:
-                raise ValueError("status must be between 400 and 599")
+                raise SettingError("status", "status must be between 400 and 599")
             if self.delay > DELAY_MAX:
-                raise ValueError(f"delay must be at most {DELAY_MAX:g}s")
+                raise SettingError("delay", f"delay must be at most {DELAY_MAX:g}s")
             if not self.abort and not self.delay_share and self.header is None:
                 raise ValueError("no fault is configured; set abort, delay_share or header")
             if self.header is not None:
                 check_readable_header(self.header)
             elif not self.delay_share and self.delay != DEFAULT_DELAY_S:
-                raise ValueError('delay has no effect without delay_share; add delay_share = "100%"')
+                raise SettingError(
+                    ("delay", "delay_share"),
+                    'delay has no effect without delay_share; add delay_share = "100%"',
+                )
             elif not self.abort and self.status != DEFAULT_STATUS:
-                raise ValueError('status has no effect without abort; add abort = "100%"')
+                raise SettingError(
+                    ("status", "abort"), 'status has no effect without abort; add abort = "100%"'
+                )
 
     def start(self) -> None:
         """Build the error response and the counters."""

@@ -10,7 +10,7 @@ from typing import Final
 
 from lb.builtin.header_filter.hooks import HeaderRule, HeaderRules
 from lb.http.routes.value_patterns import PatternKind, ValuePattern
-from lb.plugin import Plugin, Request, option, reply
+from lb.plugin import Plugin, Request, SettingError, option, reply
 from lb.plugin.builtin_api import ExplainsVerdict
 from lb.plugin.setting_checks import check_header_name, check_readable_header
 from lb.traits import PluginTraits
@@ -38,11 +38,13 @@ class HeaderFilter(Plugin["HeaderFilter.Config"], ExplainsVerdict):
 
         def __post_init__(self) -> None:
             if not self.deny or not all(self.deny.values()):
-                raise ValueError('deny lists no pattern; write one such as deny.user-agent = "*ExampleBot*"')
+                raise SettingError(
+                    "deny", 'deny lists no pattern; write one such as deny.user-agent = "*ExampleBot*"'
+                )
             if sum(map(len, self.deny.values())) > PATTERNS_MAX:
-                raise ValueError(f"deny has more than {PATTERNS_MAX:,} patterns; remove some")
+                raise SettingError("deny", f"deny has more than {PATTERNS_MAX:,} patterns; remove some")
             if not 400 <= self.status <= 599:
-                raise ValueError("status must be between 400 and 599")
+                raise SettingError("status", "status must be between 400 and 599")
             for name, sources in self.deny.items():
                 check_header_name("deny", name)
                 check_readable_header(name)
@@ -82,23 +84,29 @@ class HeaderFilter(Plugin["HeaderFilter.Config"], ExplainsVerdict):
 
 def _check_patterns(name: str, sources: list[str]) -> None:
     if not all(map(str.isprintable, sources)):
-        raise ValueError(f"deny has a pattern for {name} with a control character, which no request has")
+        raise SettingError(
+            "deny", f"deny has a pattern for {name} with a control character, which no request has"
+        )
     patterns = [ValuePattern(each) for each in sources if each != "*"]
     for each in patterns:
         _check_syntax(name, each)
     if sum(each.needle is None for each in patterns) > EXPRESSIONS_MAX:
-        raise ValueError(
+        raise SettingError(
+            "deny",
             f"deny has more than {EXPRESSIONS_MAX} regular expressions for {name}; join them with |, or"
-            ' write "*Name*"'
+            ' write "*Name*"',
         )
     for each in (each for each in patterns if not each.needle):
         try:
             each.compile()
         except ValueError as error:
-            raise ValueError(f"deny has an invalid regular expression for {name}: {error}") from None
+            raise SettingError(
+                "deny", f"deny has an invalid regular expression for {name}: {error}"
+            ) from None
         if each.matches([""]) and each.matches(["\x7f"]):
-            raise ValueError(
-                f'deny has a pattern that matches every value of {name}; remove a stray "|", or write "*"'
+            raise SettingError(
+                "deny",
+                f'deny has a pattern that matches every value of {name}; remove a stray "|", or write "*"',
             )
 
 
@@ -106,9 +114,12 @@ def _check_syntax(name: str, pattern: ValuePattern) -> None:
     """Reject the habits of other proxies. Taken literally, such a pattern would let every crawler in."""
     if pattern.kind is PatternKind.REGEX:
         if pattern.text.startswith("*"):
-            raise ValueError(f'deny has "~*" for {name}; to ignore letter case, write "~(?i)" instead')
+            raise SettingError(
+                "deny", f'deny has "~*" for {name}; to ignore letter case, write "~(?i)" instead'
+            )
     elif pattern.kind is not PatternKind.EXACT and ("*" in pattern.text or "|" in pattern.text):
-        raise ValueError(
+        raise SettingError(
+            "deny",
             f'deny has a pattern for {name} with "*" or "|" inside, which would be matched literally; write a'
-            ' list such as ["*One*", "*Other*"], or a regular expression such as "~One|Other"'
+            ' list such as ["*One*", "*Other*"], or a regular expression such as "~One|Other"',
         )

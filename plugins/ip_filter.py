@@ -19,7 +19,7 @@ from lb.http.relayed_clients import LOCAL_SENDERS, is_named_gateway
 from lb.net.address_lists import AddressList
 from lb.net.ip import client_network
 from lb.net.packed_networks import ALLOW_FILE, DENY_FILE, V6
-from lb.plugin import File, Network, Networks, Plugin, Reply, Request, option, reply
+from lb.plugin import File, Network, Networks, Plugin, Reply, Request, SettingError, option, reply
 from lb.plugin.builtin_api import ExplainsVerdict, FiltersAddresses
 from lb.plugin.message_state import relayed_clients_of, report_stranger
 from lb.traits import PluginTraits
@@ -63,14 +63,15 @@ class IpFilter(Plugin["IpFilter.Config"], ExplainsVerdict, FiltersAddresses):
                 )
             for setting in (ALLOW_FILE, DENY_FILE):
                 if "" in getattr(self, setting):
-                    raise ValueError(f"{setting} must not have an empty file name")
+                    raise SettingError(setting, f"{setting} must not have an empty file name")
             if len(self.allow) + len(self.deny) + len(self.exempt) > NETWORKS_MAX:
-                raise ValueError(
+                raise SettingError(
+                    ("allow", "deny", "exempt"),
                     f"`allow`, `deny` and `exempt` must list at most {NETWORKS_MAX:,} networks; "
-                    "put longer lists in files"
+                    "put longer lists in files",
                 )
             if not 400 <= self.status <= 599:
-                raise ValueError("status must be between 400 and 599")
+                raise SettingError("status", "status must be between 400 and 599")
 
         # These may be large, so all entries with the same settings share them.
 

@@ -11,7 +11,7 @@ from typing import Final, Literal
 from lb.builtin.http_client.connections import ServicePool
 from lb.builtin.mirror.copies import CopySender
 from lb.builtin.mirror.hooks import RequestCopier
-from lb.plugin import Duration, HeaderName, Plugin, Share, Size, option
+from lb.plugin import Duration, HeaderName, Plugin, SettingError, Share, Size, option
 from lb.plugin.setting_checks import check_writable_header
 from lb.plugin.web import check_url
 from lb.support.log_throttle import LogThrottle
@@ -54,13 +54,14 @@ class Mirror(Plugin["Mirror.Config"]):
         def __post_init__(self) -> None:
             check_url(self.url, "http://127.0.0.1:9009", "http://shadow/base", query=False)
             if not 1 <= self.concurrent_max <= CONCURRENT_MAX:
-                raise ValueError(f"concurrent_max must be between 1 and {CONCURRENT_MAX}")
+                raise SettingError("concurrent_max", f"concurrent_max must be between 1 and {CONCURRENT_MAX}")
             if self.concurrent_max * self.body_max > BUFFERED_BYTES_MAX:
-                raise ValueError(
-                    f"concurrent_max multiplied by body_max must be at most {BUFFERED_BYTES_MAX >> 20}MiB"
+                raise SettingError(
+                    ("concurrent_max", "body_max"),
+                    f"concurrent_max multiplied by body_max must be at most {BUFFERED_BYTES_MAX >> 20}MiB",
                 )
             if not 0 < self.timeout <= 60:
-                raise ValueError("timeout must be greater than 0 and at most 60s")
+                raise SettingError("timeout", "timeout must be greater than 0 and at most 60s")
             for name in (self.marker_header, *self.strip_headers):
                 check_writable_header(name)
 

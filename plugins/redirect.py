@@ -6,7 +6,7 @@ from typing import Final
 
 from lb.builtin.redirect.hooks import HTTPS_PORT, Redirector
 from lb.http.regex import compile_regex
-from lb.plugin import Plugin, PublicText, option
+from lb.plugin import Plugin, PublicText, SettingError, option
 from lb.plugin.setting_checks import reject_dollar_variables
 from lb.support.regex_typos import reject_regex_typos
 from lb.traits import PluginTraits
@@ -50,18 +50,21 @@ class Redirect(Plugin["Redirect.Config"]):
 
         def __post_init__(self) -> None:
             if self.status not in STATUSES:
-                raise ValueError(f"status must be one of {', '.join(map(str, STATUSES))}")
+                raise SettingError("status", f"status must be one of {', '.join(map(str, STATUSES))}")
             if self.https == (self.to is not None):
-                raise ValueError("exactly one of `https = true` and `to` must be set")
+                raise SettingError(("to", "https"), "exactly one of `https = true` and `to` must be set")
             if not 0 < self.https_port < 65_536:
-                raise ValueError("https_port must be between 1 and 65535")
+                raise SettingError("https_port", "https_port must be between 1 and 65535")
             if self.https_port != HTTPS_PORT and not self.https:
-                raise ValueError("https_port has no effect without `https = true`; write the port in `to`")
+                raise SettingError(
+                    ("https_port", "https"),
+                    "https_port has no effect without `https = true`; write the port in `to`",
+                )
             try:
                 groups = -1 if self.match is None else compile_regex(self.match).groups
                 reject_regex_typos(self.match or "")
             except ValueError as error:
-                raise ValueError(f"`match` is not a valid regular expression: {error}") from None
+                raise SettingError("match", f"`match` is not a valid regular expression: {error}") from None
             if self.to is not None:
                 _check_target(self.to, groups)
 
@@ -77,15 +80,20 @@ def _check_target(to: str, groups: int) -> None:
     for name in _PLACEHOLDER.findall(to):
         if name not in _VARIABLES:
             known = ", ".join(f"{{{each}}}" for each in _VARIABLES)
-            raise ValueError(f"{{{name}}} is not a valid placeholder; use one of {known}")
+            raise SettingError("to", f"{{{name}}} is not a valid placeholder; use one of {known}")
     if not _RELATIVE.match(to) and not _ABSOLUTE.match(to):
-        raise ValueError(
+        raise SettingError(
+            "to",
             "the redirect target `to` must start with a single / (a path) or with http:// or "
             "https:// and a host (a URL); in a URL, put placeholders such as {path} after the "
-            "host, so that clients cannot choose the host"
+            "host, so that clients cannot choose the host",
         )
     if re.search(r"\\(?![0-9])", to) or ("\\" in to and groups < 0):
-        raise ValueError("a backslash in `to` must refer to a group of `match`, such as \\1")
+        raise SettingError(
+            ("to", "match"), "a backslash in `to` must refer to a group of `match`, such as \\1"
+        )
     for number in re.findall(r"\\([0-9])", to):
         if int(number) > groups:
-            raise ValueError(f"\\{number} does not exist, because `match` has {groups} groups")
+            raise SettingError(
+                ("match", "to"), f"\\{number} does not exist, because `match` has {groups} groups"
+            )

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from lb.builtin.redirect_map.hooks import Redirects
-from lb.plugin import Plugin, PublicFile, PublicText, Reply, Request, option, reply
+from lb.plugin import Plugin, PublicFile, PublicText, Reply, Request, SettingError, option, reply
 from lb.plugin.builtin_api import ExplainsVerdict, services_of
 from lb.traits import PluginTraits
 
@@ -40,9 +40,11 @@ class RedirectMap(Plugin["RedirectMap.Config"], ExplainsVerdict):
 
         def __post_init__(self) -> None:
             if self.status not in STATUSES:
-                raise ValueError(f"status must be one of {', '.join(map(str, STATUSES))}")
+                raise SettingError("status", f"status must be one of {', '.join(map(str, STATUSES))}")
             if len(self.paths) > PATHS_MAX:
-                raise ValueError(f"paths has more than {PATHS_MAX:,} entries; move them to a `file`")
+                raise SettingError(
+                    "paths", f"paths has more than {PATHS_MAX:,} entries; move them to a `file`"
+                )
 
     def start(self) -> None:
         """Get the table, and install the hook."""

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from lb.builtin.request_id.hooks import RequestIds
-from lb.plugin import HeaderName, Network, Networks, Plugin, option, reply
+from lb.plugin import HeaderName, Network, Networks, Plugin, SettingError, option, reply
 from lb.traits import PluginTraits
 
 
@@ -29,13 +29,17 @@ class RequestId(Plugin["RequestId.Config"]):
 
         def __post_init__(self) -> None:
             if self.accept_from and not self.accept:
-                raise ValueError("accept_from has no effect unless accept = true is also set")
+                raise SettingError(
+                    ("accept_from", "accept"), "accept_from has no effect unless accept = true is also set"
+                )
             if self.echo == "*":
-                raise ValueError('echo: "*" is not a wildcard; name one header')
+                raise SettingError("echo", 'echo: "*" is not a wildcard; name one header')
             try:
                 reply(200, {self.echo: ""})
             except ValueError:
-                raise ValueError(f"echo: the header {self.echo} cannot be used for the request ID") from None
+                raise SettingError(
+                    "echo", f"echo: the header {self.echo} cannot be used for the request ID"
+                ) from None
 
     def start(self) -> None:
         """Install the request hook only if the settings need it."""

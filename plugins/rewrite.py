@@ -8,7 +8,7 @@ from urllib.parse import quote
 from lb.builtin.rewrite.hooks import TargetRewriter
 from lb.http.regex import compile_regex
 from lb.http.rewriting import CLIENT_QUERY, PathRewriteRule, is_below
-from lb.plugin import Context, Plugin, Reply, Request, Response, UrlPath, option
+from lb.plugin import Context, Plugin, Reply, Request, Response, SettingError, UrlPath, option
 from lb.plugin.external import normalise_setting_path
 from lb.plugin.setting_checks import reject_dollar_variables
 from lb.support.regex_typos import reject_regex_typos
@@ -111,10 +111,11 @@ class Rewrite(Plugin["Rewrite.Config"]):
 
         def __post_init__(self) -> None:
             if (self.match is None) != (self.to is None):
-                raise ValueError("`match` and `to` must be set together")
+                raise SettingError(("match", "to"), "`match` and `to` must be set together")
             if self.match is not None and (self.strip_prefix is not None or self.add_prefix is not None):
-                raise ValueError(
-                    "`match` cannot be combined with strip_prefix or add_prefix; remove those settings"
+                raise SettingError(
+                    ("match", "strip_prefix", "add_prefix"),
+                    "`match` cannot be combined with strip_prefix or add_prefix; remove those settings",
                 )
             if not (self.match or self.strip_prefix or self.add_prefix or self.host or self.redirects):
                 raise ValueError(
@@ -123,17 +124,21 @@ class Rewrite(Plugin["Rewrite.Config"]):
             if self.match is not None:
                 _check_match(self.match, self.to or "")
             if self.to is not None and self.to[:1] not in ("/", "\\"):
-                raise ValueError(f'`to` must start with a slash; write "/{self.to}"')
+                raise SettingError("to", f'`to` must start with a slash; write "/{self.to}"')
             self._check_paths()
             if self.host is not None and not re.fullmatch(r"[A-Za-z0-9._~:\[\]-]{1,255}", self.host):
-                raise ValueError(f"{self.host!r} is not a valid host")
+                raise SettingError("host", f"host: {self.host!r} is not a valid host")
             if self.match is not None and (self.redirects or self.cookie_path):
-                raise ValueError(
+                raise SettingError(
+                    ("redirects", "cookie_path", "match"),
                     "redirects and cookie_path cannot reverse a regular expression; use strip_prefix and"
-                    " add_prefix instead of `match`"
+                    " add_prefix instead of `match`",
                 )
             if self.cookie_path and not (self.strip_prefix or self.add_prefix):
-                raise ValueError("cookie_path has no effect without strip_prefix or add_prefix")
+                raise SettingError(
+                    ("cookie_path", "strip_prefix", "add_prefix"),
+                    "cookie_path has no effect without strip_prefix or add_prefix",
+                )
 
         def _check_paths(self) -> None:
             if self.to is not None:
@@ -203,16 +208,17 @@ def _check_match(match: str, to: str) -> None:
         compile_regex(match)
         reject_regex_typos(match)
     except ValueError as error:
-        raise ValueError(f"`match` is not a valid regular expression: {error}") from None
+        raise SettingError("match", f"`match` is not a valid regular expression: {error}") from None
     if any(each in ("\\?", "[?]", "[?&]", "[&?]") for each in re.findall(r"\\.|\[[^][]*\]", match)):
-        raise ValueError(
+        raise SettingError(
+            "match",
             "`match` sees only the path, so its question mark can never match; remove it, because the query"
-            " is kept anyway, or select the requests with the route's `query` condition"
+            " is kept anyway, or select the requests with the route's `query` condition",
         )
     try:
         PathRewriteRule(None, None, match, to)
     except ValueError as error:
-        raise ValueError(f"to: {error}") from None
+        raise SettingError("to", f"to: {error}") from None
 
 
 def _check_replacement(to: str) -> None:
@@ -220,10 +226,14 @@ def _check_replacement(to: str) -> None:
     path, _, query = to.partition("?")
     to = "&".join([path, *(each for each in query.split("&") if each != CLIENT_QUERY)])
     if CLIENT_QUERY in to:
-        raise ValueError('to: {query} stands for whole parameters; write it as in "/search?lang=en&{query}"')
+        raise SettingError(
+            "to", 'to: {query} stands for whole parameters; write it as in "/search?lang=en&{query}"'
+        )
     hint = "capture the text in `match`, and refer to the group as \\1"
     reject_dollar_variables("to", to, hint)
     if found := re.search(r"\{[A-Za-z_.]+\}", to):
-        raise ValueError(f"to: {found[0]} is not replaced with anything; {hint}")
+        raise SettingError("to", f"to: {found[0]} is not replaced with anything; {hint}")
     if found := re.search(r"[^!-~]|#", to):
-        raise ValueError(f'to: a request target cannot contain {found[0]!r}; write "{quote(found[0])}"')
+        raise SettingError(
+            "to", f'to: a request target cannot contain {found[0]!r}; write "{quote(found[0])}"'
+        )

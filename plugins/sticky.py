@@ -28,6 +28,7 @@ from lb.plugin import (
     Request,
     Response,
     Secret,
+    SettingError,
     UrlPath,
     option,
 )
@@ -65,17 +66,23 @@ class Sticky(Plugin["Sticky.Config"]):
 
         def __post_init__(self) -> None:
             if not 1 <= len(self.secret) <= 2:
-                raise ValueError("secret must have one value, or two during rotation with the new one first")
+                raise SettingError(
+                    "secret", "secret must have one value, or two during rotation with the new one first"
+                )
             if any(len(each) < SECRET_MIN for each in self.secret):
-                raise ValueError(f"a secret must have at least {SECRET_MIN} characters")
+                raise SettingError("secret", f"a secret must have at least {SECRET_MIN} characters")
             if len(set(self.secret)) < len(self.secret):
-                raise ValueError("the two secrets must be different")
+                raise SettingError("secret", "the two secrets must be different")
             if ";" in self.path:
-                raise ValueError("path must not contain a semicolon, which would end the cookie attribute")
+                raise SettingError(
+                    "path", "path must not contain a semicolon, which would end the cookie attribute"
+                )
             if _NAME.fullmatch(self.cookie) is None:
-                raise ValueError(f"{self.cookie!r} is not a valid cookie name")
+                raise SettingError("cookie", f"cookie: {self.cookie!r} is not a valid cookie name")
             if self.cookie.lower().startswith("__host-") and self.path != "/":
-                raise ValueError('browsers reject a __Host- cookie unless its path is "/"; remove path')
+                raise SettingError(
+                    ("cookie", "path"), 'browsers reject a __Host- cookie unless its path is "/"; remove path'
+                )
             check_readable_header(self.header)
             check_writable_header(self.header)
 

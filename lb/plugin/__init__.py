@@ -24,6 +24,7 @@ from lb.plugin.credential_cache import CredentialCache
 from lb.plugin.extensions import balancer, health_check
 from lb.plugin.identity import AccessRule, Identity
 from lb.plugin.protocols import Transform, Watcher
+from lb.plugin.setting_errors import SettingError
 from lb.support.mypyc import copy_attributes_of_subclasses
 
 for _class in (Balancer, CredentialCache, Headers, Networks, Request, Response):
@@ -55,6 +56,7 @@ __all__ = [
     "Response",
     "Result",
     "Secret",
+    "SettingError",
     "Share",
     "Size",
     "Table",

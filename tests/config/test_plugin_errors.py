@@ -90,3 +90,45 @@ def test_an_error_points_at_a_setting_that_it_only_mentions(
 ) -> None:
     problems = workdir.errors(route(entry))
     assert [each.source_line[each.column - 1 :][: each.width] for each in problems] == values
+
+
+OWN_PLUGIN = """\
+from dataclasses import dataclass
+from lb.plugin import Plugin, SettingError
+
+class Own(Plugin):
+    name = "own"
+
+    @dataclass
+    class Config:
+        low: int = 0
+        high: int = 0
+        step: int = 1
+
+        def __post_init__(self):
+            if self.step < 1:
+                raise SettingError("step", "high or low, this must be positive")
+            if self.low > self.high:
+                raise SettingError(("high", "low"), "the range is empty")
+            if self.low == 13:
+                raise ValueError("low is unlucky")
+"""
+
+
+@pytest.mark.parametrize(
+    ("settings", "marked"),
+    [
+        ("low = 1, high = 2, step = -5", ["-5"]),
+        ("low = 3, high = 2", ["2"]),
+        ("low = 3", ["3"]),
+        ("low = 3, high = 2, step = -5", ["2", "-5"]),
+        ('low = 3, high = "x"', ['"x"']),
+        ("low = 13, high = 20", ["plugins"]),
+    ],
+)
+def test_the_keys_of_an_error_decide_its_place_and_its_wording_does_not(
+    workdir: ConfigDir, settings: str, marked: list[str]
+) -> None:
+    workdir.write(OWN_PLUGIN, "own/own.py")
+    problems = workdir.errors('plugins.dirs = ["own"]\n' + route(f'{{ use = "own", {settings} }}'))
+    assert [each.source_line[each.column - 1 :][: each.width] for each in problems] == marked

@@ -3,7 +3,7 @@
 import re
 from dataclasses import dataclass
 
-from lb.plugin import HeaderName, Plugin, Reply, Request, option, reply
+from lb.plugin import HeaderName, Plugin, Reply, Request, SettingError, option, reply
 
 VERSION = re.compile(r"[0-9]{1,9}\.[0-9]{1,9}")
 
@@ -27,7 +27,7 @@ class ClientVersion(Plugin["ClientVersion.Config"]):
 
         def __post_init__(self) -> None:
             if not parse_version(self.minimum):
-                raise ValueError('minimum must be a version such as "2.4"')
+                raise SettingError("minimum", 'minimum must be a version such as "2.4"')
 
     def start(self) -> None:
         """Prepare everything that does not depend on the request."""

@@ -15,6 +15,7 @@ from lb.plugin import (
     PublicText,
     Reply,
     Request,
+    SettingError,
     UrlPath,
     option,
     reply,
@@ -56,15 +57,19 @@ class Maintenance(Plugin["Maintenance.Config"]):
 
         def __post_init__(self) -> None:
             if not 400 <= self.status <= 599:
-                raise ValueError("status must be between 400 and 599")
+                raise SettingError("status", "status must be between 400 and 599")
             if self.flag_file == "":
-                raise ValueError("flag_file must not be empty; remove it to turn maintenance mode on")
+                raise SettingError(
+                    "flag_file", "flag_file must not be empty; remove it to turn maintenance mode on"
+                )
             if self.page is not None and self.body != DEFAULT_BODY:
-                raise ValueError("body has no effect, because page is sent instead; remove one of them")
+                raise SettingError(
+                    ("body", "page"), "body has no effect, because page is sent instead; remove one of them"
+                )
             self.exempt_paths = [normalise_setting_path("exempt_paths", each) for each in self.exempt_paths]
             kind = self.content_type
             if not kind.strip() or not kind.isascii() or not kind.isprintable():
-                raise ValueError("content_type must consist of printable ASCII characters")
+                raise SettingError("content_type", "content_type must consist of printable ASCII characters")
 
     def start(self) -> None:
         """Load the page, and start polling the flag file."""

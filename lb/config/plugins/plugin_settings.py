@@ -95,7 +95,7 @@ def check_settings(
 
     Relative file names are resolved against `directory`, and secret files are read.
     The values include secrets. A ValueError from the plugin's `__post_init__` becomes an error for
-    the whole table. Raises PluginError if the `Config` class itself is faulty.
+    the whole table, which has it as its `cause`. Raises PluginError if the `Config` class itself is faulty.
     """
     with _reporting_faulty_config(cls):
         return _validate_settings(cls, raw, directory)
@@ -138,12 +138,14 @@ def _validate_settings(
     try:
         build_config(cls, values)
     except ValueError as error:
-        return [_error_details((), str(error) or format_error(error))]
+        return [_error_details((), str(error) or format_error(error), cause=error)]
     return values
 
 
-def _error_details(location: tuple[str | int, ...], message: str, hint: str = "") -> ErrorDetails:
-    context = {"message": message, "hint": hint, "at": ()}
+def _error_details(
+    location: tuple[str | int, ...], message: str, hint: str = "", cause: ValueError | None = None
+) -> ErrorDetails:
+    context = {"message": message, "hint": hint, "at": (), "cause": cause}
     return {"type": "accord", "loc": location, "msg": message, "input": None, "ctx": context}
 
 
