@@ -29,6 +29,8 @@ def with_error_pages(planner: Planner, state: Processing, plan: Plan) -> Plan:
     for directive in state.scope.inherited("error_page"):
         *words, path = directive.args
         if not (_PAGE.fullmatch(path) and all(_ERROR.fullmatch(x) and x not in _OF_NGINX for x in words)):
+            if state.answer and not state.jumps and str(state.answer.status) in words:
+                planner.rules.report.lost(directive, "a refusal by a rule does not lead to this target")
             continue
         statuses = [int(x) for x in words if plan.response is None or plan.response.status == int(x)]
         try:

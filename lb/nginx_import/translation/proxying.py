@@ -47,15 +47,18 @@ def translate_proxy(rules: ServerRules, state: Processing, directive: Directive,
     is_keyword = host in ("backend", "preserve")  # In host_header.
     if host and not is_keyword:
         pool.settings["host_header"] = "backend" if pool.settings["backends"] == [host] else host
-    corrects_redirects = _corrects_redirects(state, directive, report)
+    has_other_host = host not in ("", _proxy_host(address))
+    corrects_redirects = _corrects_redirects(state, directive, report, has_other_host=has_other_host)
     uri, rewrites = join((url[3] or "", *rest)), plan.rewrites
     if "$" in directive.args[0]:
         rewrites = _replace_uri(state, directive, uri, rewrites)
         report_resolver(state.scope, "" if pool.name else address, report)
     elif plugin := _replace_location(state, directive, leading_text(uri)):
-        if corrects_redirects and "match" in plugin:
+        # nginx leaves the path of a redirect that a backend builds from the client's host as it is.
+        is_reversed = "match" not in plugin and bool(host or state.scope.inherited("proxy_redirect"))
+        if corrects_redirects and not is_reversed:
             report.changed(directive, "the backend's redirects keep its own path")
-        rewrites += (plugin | without_empty({"redirects": corrects_redirects and "match" not in plugin}),)
+        rewrites += (plugin | without_empty({"redirects": corrects_redirects and is_reversed}),)
     backend, setter = forwarding.backend(pool), f"{forwarding.module}_set_header"
     backend = backend._replace(
         limits=backend.limits | without_empty({"upgrade": upgrade_protocols(state, report)}),
@@ -82,7 +85,9 @@ def _pool(
     return pool
 
 
-def _corrects_redirects(state: Processing, directive: Directive, report: ImportReport) -> bool:
+def _corrects_redirects(
+    state: Processing, directive: Directive, report: ImportReport, *, has_other_host: bool
+) -> bool:
     """By default, nginx replaces the URL of `proxy_pass` in a redirect, unless that URL has a variable."""
     if directive.name != "proxy_pass":
         return False
@@ -92,7 +97,16 @@ def _corrects_redirects(state: Processing, directive: Directive, report: ImportR
     for each in redirects:
         if each.args not in _USUAL_REDIRECTS:
             report.changed(each, "Accord corrects only the backend's address, the prefix and the scheme")
-    return bool(redirects) or "$" not in directive.args[0]
+    if redirects or "$" in directive.args[0]:
+        return bool(redirects)
+    if has_other_host:  # Accord would also replace that name, which is often the site's canonical one.
+        report.changed(directive, "a redirect to the backend's own address is not corrected")
+    return not has_other_host
+
+
+def _proxy_host(address: str) -> str:
+    """Return the Host header that nginx sends by default."""
+    return "localhost" if address.startswith("unix:") else re.sub(":(80|443)$", "", address)
 
 
 def _replace_uri(
@@ -118,7 +132,7 @@ def _replace_location(state: Processing, directive: Directive, uri: str) -> Tabl
 
 def _fixed_host(rules: ServerRules, state: Processing, directive: Directive, address: str) -> str:
     """Return the Host header for the backend, or "" if that is the client's."""
-    host = "localhost" if address.startswith("unix:") else re.sub(":(80|443)$", "", address)
+    host = _proxy_host(address)
     for header in state.scope.inherited(directive.name.replace("pass", "set_header")):
         if header.args[0].lower() != "host" or header.args[1] == "$proxy_host":
             continue

@@ -11,6 +11,7 @@ from harness.worker_config import build_worker_config
 from lb.config.load import load
 from lb.ipc.snapshots.worker_config import LoadedCertificates, plugins_and_pages_by_digest
 from lb.model import CertificateRef, Endpoint
+from lb.proxy.plugins import target_check
 from wire.generated_nginx.lab import CERTIFICATE, CERTIFIED_NAMES, Lab
 from wire.generated_nginx.messages import Outcome, Request
 
@@ -36,4 +37,12 @@ def running_accord(lab: Lab, text: str) -> Iterator[Callable[[Request], Outcome]
             sock = socket.create_server(("127.0.0.1", 0))
             ports[int(address.rpartition(":")[2])] = sock.getsockname()[1]
             proxy.call(partial(proxy.listeners.open, address, 0, sock))
-        yield partial(lab.send, ports=ports)
+        yield partial(_send, lab, ports)
+
+
+def _send(lab: Lab, ports: dict[int, int], request: Request) -> Outcome:
+    # A protected file gets the same 404 as a missing one. Only the warning about it tells them apart.
+    warnings = target_check._log_throttle._keys
+    warnings.clear()
+    outcome = lab.send(request, ports)
+    return outcome._replace(has_protected_target=bool(warnings))

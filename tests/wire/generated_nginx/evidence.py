@@ -54,7 +54,11 @@ class Evidence:
     @cached_property
     def passed(self) -> list[Directive]:
         """The directives in those blocks and around them."""
-        blocks = dict.fromkeys(scope for each in self.entered for scope in each.scopes())
+        entered = self.entered
+        if self.has_fallen_back and self.before_fallback[-1].name != "location":
+            # nginx leaves no trace in a location whose `limit_except` applies.
+            entered += [each for each in self.server.walk() if each.find("limit_except")]
+        blocks = dict.fromkeys(scope for each in entered for scope in each.scopes())
         return [
             each
             for block in blocks

@@ -70,6 +70,7 @@ class Outcome(NamedTuple):
     body: str = ""
     location: str = ""
     forwarded: Forwarded | None = None
+    has_protected_target: bool = False  # Accord has refused it by the rule of another URL.
 
     @property
     def file(self) -> str:

@@ -12,9 +12,7 @@ from typing import NamedTuple
 
 from lb.http.access.loose_paths import AMBIGUOUS_SPELLING
 from lb.nginx_import.semantics.servers import host_names
-from lb.proxy.plugins.target_check import PROTECTED
 from wire.generated_nginx.evidence import RESPONSE, Evidence, normal_path
-from wire.generated_nginx.lab import ROOTS
 from wire.generated_nginx.messages import DROPPED
 
 Test = Callable[[Evidence, str], bool]
@@ -112,11 +110,26 @@ def _has_no_directory(evidence: Evidence) -> bool:
 
 @_excuse("A URL with the same file or backend path as a protected one")
 def _protected_target(evidence: Evidence, _: str) -> bool:
-    if evidence.new.status != 404 or evidence.old.status != 200 or evidence.old.forwarded:
-        return evidence.new.reason == PROTECTED.detail
-    file = evidence.at(evidence.path).old.file
-    own_paths = {file.removeprefix(each) for each in ROOTS if file.startswith(each)} - {evidence.path}
-    return any(_is_protected(evidence, each) for each in own_paths)
+    return evidence.new.has_protected_target and evidence.new.is_refusal
+
+
+@_excuse("A file that another server protects in a subdirectory")
+def _file_of_another_server(evidence: Evidence, _: str) -> bool:
+    if evidence.old.status != 200 or evidence.old.forwarded:
+        return False
+    servers = (x for x in evidence.directives.values() if x.name == "server" and x.is_block)
+    elsewhere = (
+        evidence.request._replace(host=host.replace("*", "x"), port=int(listen.args[0]), headers=())
+        for server in servers
+        if server is not evidence.server
+        for listen in server.find("listen")
+        for host in host_names(server) or ["unknown.test"]
+    )
+    others = (replace(evidence, request=each).at(evidence.trace.uri) for each in elsewhere)
+    is_protected = any(
+        each.is_refused_by_rule and each.before_fallback[-1].name == "location" for each in others
+    )
+    return is_protected and (evidence.new.is_refusal or bool(evidence.new.forwarded))
 
 
 @_excuse("A trusted proxy that names no client", f"{RESPONSE}|backend header x-real-ip")
@@ -171,10 +184,10 @@ def _headers_of_conditional_response(evidence: Evidence, _: str) -> bool:
     return any(each.name == "return" and each.args[-1] == "$moved" for each in evidence.entered)
 
 
-@_excuse("A missing script or image")
-def _missing_image(evidence: Evidence, _: str) -> bool:
+@_excuse("A missing script, image or other file")
+def _missing_asset(evidence: Evidence, _: str) -> bool:
     is_fallback = evidence.lacks_file and evidence.trace.uri.endswith(".html")
-    return evidence.path.lower().endswith(".png") and is_fallback and evidence.new.status == 404
+    return evidence.path.lower().endswith((".png", ".txt")) and is_fallback and evidence.new.status == 404
 
 
 @_excuse("A path with `//`, `..` or percent-encoding", "location|backend target|backend header x-target")

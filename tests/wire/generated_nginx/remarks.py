@@ -50,6 +50,11 @@ def _backend_redirect(evidence: Evidence, aspect: str, _: Directive) -> bool:
     return aspect == "location" and evidence.old.forwarded is not None
 
 
+def _client_address(evidence: Evidence, aspect: str, _: Directive) -> bool:
+    names_client = not {"X-Forwarded-For", "X-Real-IP"}.isdisjoint(dict(evidence.request.headers))
+    return aspect == "backend header x-real-ip" and names_client
+
+
 def _missing_file_is_refused(evidence: Evidence, aspect: str, _: Directive) -> bool:
     return aspect == RESPONSE and evidence.lacks_file and evidence.new.is_refusal
 
@@ -76,6 +81,8 @@ _ANNOUNCED: dict[str, Test] = {
     "the backend's redirects keep its own path": _backend_redirect,
     "also apply to missing files": _missing_file_is_refused,
     "a missing file gets 404": _missing_file_is_refused,
+    "could forge X-Forwarded-For": _client_address,
+    "trust different proxies": _client_address,
     "Accord uses only index.html": _other_index,
-    "error_page: ": _error_page_is_lost,
+    "error_page": _error_page_is_lost,
 }

@@ -61,6 +61,21 @@ CASES = {
         "/api/",
         SAME,
     ),
+    "a redirect to the name in a fixed Host header stays": (
+        f"location / {{ proxy_set_header Host b.test; proxy_set_header X-Reply 302; {APP}; }}",
+        "/",
+        SAME,
+    ),
+    "a redirect to the client's host keeps its path": (
+        f"location / {{ proxy_set_header Host $host; proxy_set_header X-Reply 302; {APP}/inner/; }}",
+        "/",
+        SAME,
+    ),
+    "the error page for an internal location is listed": (
+        f"error_page 404 = @app; location /app/ {{ internal; }} location @app {{ {APP}; }}",
+        "/app/7",
+        "listed: error_page",
+    ),
     "files and their backend share one Cache-Control": (
         f"add_header Cache-Control public; location / {{ try_files $uri @app; }} location @app {{ {APP}; }}",
         "/a.txt",
