@@ -50,7 +50,8 @@ from lb.proxy.sockets.send_progress import (
     send_quickack,
     unacked_bytes,
 )
-from lb.proxy.sockets.tls import TlsAlertError, TlsTransport
+from lb.proxy.sockets.tls import tls_layer_of
+from lb.proxy.sockets.tls_errors import TlsAlertError
 from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
 
 if TYPE_CHECKING:
@@ -213,7 +214,8 @@ class BackendConnection(BackendStream):
     @property
     def tls_alert(self) -> TlsAlertError | None:
         """The TLS alert with which the backend ended the connection, or None."""
-        return self._transport.alert_error if isinstance(self._transport, TlsTransport) else None
+        tls = tls_layer_of(self._transport)
+        return None if tls is None else tls.alert_error
 
     def _has_waited(self, seconds: float) -> bool:
         """Whether the whole request was sent more than `seconds` ago."""

@@ -58,7 +58,7 @@ from lb.proxy.sockets.http2_socket import (
     Http2Socket,
 )
 from lb.proxy.sockets.raw_socket import has_unread_data
-from lb.proxy.sockets.tls import TlsAlertError
+from lb.proxy.sockets.tls_errors import TlsAlertError
 from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
 
 if TYPE_CHECKING:

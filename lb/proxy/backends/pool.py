@@ -22,7 +22,9 @@ from lb.net.listen_table import ForbiddenBackendError
 from lb.net.tls import CLIENT_CERT_ALERTS, alert_hint
 from lb.proxy.backends.idle_estimator import IdleTimeoutEstimator
 from lb.proxy.interfaces.backend import DEFAULT_KEY, BackendExchange, BackendStream, PoolKey
-from lb.proxy.sockets import tls
+from lb.proxy.sockets.tls import AppProtocol
+from lb.proxy.sockets.tls_client import connect_tls
+from lb.proxy.sockets.tls_errors import TlsAlertError, TlsError
 from lb.proxy.worker_state import WorkerState
 from lb.support.host_port import split_host_port
 from lb.support.linux import is_local_resource_error
@@ -174,7 +176,7 @@ class Pool(ABC):
 
     # Called by pending connections.
 
-    def open_connection[A: tls.AppProtocol](
+    def open_connection[A: AppProtocol](
         self, factory: Callable[[], A], pool_key: PoolKey, *, encrypt: bool = True
     ) -> asyncio.Task[tuple[asyncio.Transport, A]]:
         """
@@ -204,18 +206,18 @@ class Pool(ABC):
         """Whether a request that has no DNS answer for its container might still get an open connection."""
         return False
 
-    def _open_tls_connection[A: tls.AppProtocol](
+    def _open_tls_connection[A: AppProtocol](
         self, factory: Callable[[], A], pool_key: PoolKey
     ) -> Coroutine[None, None, tuple[asyncio.Transport, A]]:
         assert self._context is not None, "internal error: backend TLS is not set up"
         name = pool_key.server_name or self._server_name
-        return tls.connect_tls(
+        return connect_tls(
             self._open_tcp_connection, factory, self._context, name, pool_key.proxy_header, self._session
         )
 
     def classify_connect_error(self, error: BaseException) -> Failure:
         """Classify a connection error. Log TLS and DNS errors, forbidden backends and local shortages."""
-        if isinstance(error, tls.TlsError):
+        if isinstance(error, TlsError):
             expected = "the name in the Host header" if self.sni_from_host else self._server_name
             self.warn_throttled(
                 f"{self._address} (expected: {expected})",
@@ -234,7 +236,7 @@ class Pool(ABC):
             return Failure.LIMITED
         return Failure.REFUSED
 
-    def log_and_classify_alert(self, error: tls.TlsAlertError, *, responded: bool) -> Failure:
+    def log_and_classify_alert(self, error: TlsAlertError, *, responded: bool) -> Failure:
         """
         Log a TLS alert that the backend sent after the handshake, and classify it.
 
@@ -264,7 +266,7 @@ class Pool(ABC):
 
 def format_connect_error(error: BaseException) -> str:
     """Describe a connection error, for logs and error responses."""
-    if isinstance(error, tls.TlsError):
+    if isinstance(error, TlsError):
         return f"TLS handshake with the backend failed: {error}"
     if isinstance(error, ConnectionRefusedError):
         return "the backend refused the connection"

@@ -43,7 +43,8 @@ from lb.proxy.limits.client_connections import LOG_INTERVAL_S
 from lb.proxy.sockets.certificate_index import CertificateGroup, CertificateIndex
 from lb.proxy.sockets.host_contexts import HostCertificateSource, HostContexts
 from lb.proxy.sockets.session_tickets import TicketKeys, missed_rotations
-from lb.proxy.sockets.tls import AppProtocol, TlsTransport, format_tls_error
+from lb.proxy.sockets.tls import AppProtocol, TlsTransport
+from lb.proxy.sockets.tls_errors import format_tls_error
 from lb.proxy.worker_state import WorkerState
 from lb.support.log_throttle import LogThrottle
 from lb.telemetry.local_counters import CounterSlotsByLabel
@@ -318,7 +319,7 @@ class ServerTls:
             log.warning(
                 "listener %s: refused a connection from %s: %s",
                 self._listener,
-                peer_address(transport),
+                peer_address(transport.as_transport()),
                 reason,
             )
 

@@ -7,7 +7,7 @@ from select import POLLERR, POLLRDHUP
 from time import monotonic
 
 from lb.proxy.sockets.raw_socket import abort_transport, poll_socket, read_remaining
-from lb.proxy.sockets.tls import TlsTransport
+from lb.proxy.sockets.tls import tls_layer_of
 from lb.proxy.tcp.routes import ByteCounter
 
 
@@ -123,7 +123,7 @@ class RelaySocket:
     @property
     def is_tls(self) -> bool:
         """Whether Accord encrypts and decrypts the data of this socket."""
-        return isinstance(self.transport, TlsTransport)
+        return tls_layer_of(self.transport) is not None
 
     def set_paused(self, paused: bool) -> None:
         """Pause or resume reading. After EOF this does nothing, or EOF would be reported again."""

@@ -156,6 +156,7 @@ def test_http2_frames_without_effect_are_limited(flood: Callable[[int], bytes]) 
     assert any(isinstance(each, ConnectionClosed) for each in engine.events())
 
 
+@pytest.mark.pure_only("it patches a compiled constant")
 def test_tls_input_without_plaintext_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     """This lowers the limit and sends an incomplete record."""
     monkeypatch.setattr(tls, "NO_PROGRESS_BYTES_MAX", 1000)

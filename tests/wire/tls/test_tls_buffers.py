@@ -1,5 +1,6 @@
 """TLS connections share their ciphertext buffers, but never their data."""
 
+import asyncio
 import os
 import ssl
 import sys
@@ -80,11 +81,18 @@ class Link:
 
     abort = close
 
-    def _notify(self, *_: object) -> bytes:
+    def _notify(self, *_: object) -> None:
+        self.on_event()
+
+    connection_made = on_handshake_data = on_handshake_done = _notify
+
+    def eof_received(self) -> bool:
+        self.on_event()
+        return False
+
+    def on_handshake_failed(self, *_: object) -> bytes:
         self.on_event()
         return b""
-
-    connection_made = eof_received = on_handshake_data = on_handshake_done = on_handshake_failed = _notify
 
 
 def check_download(link: Link) -> None:
@@ -145,6 +153,7 @@ def fail_at_line(number: int, action: Callable[[], object]) -> bool:
 
 
 @pytest.mark.heavy
+@pytest.mark.pure_only("compiled code runs no trace function")
 @pytest.mark.parametrize(
     "check",
     [
@@ -183,6 +192,21 @@ def test_callbacks_may_use_another_connection(action: str) -> None:
     assert bystander.received
     assert (busy.received, busy.closed) == (alone.received, alone.closed)
     assert action != "download" or results[0] == results[1]
+
+
+def test_pieces_are_sent_in_order() -> None:
+    link = Link().handshake()
+    link.transport.writelines([b"head ", memoryview(b"and body")])
+
+    assert link.client.read(100) == b"head and body"
+
+
+def test_layer_has_the_methods_of_a_transport() -> None:
+    """mypy cannot check this, because `as_transport` is a cast."""
+    missing = {name for name in dir(asyncio.Transport) if name[0] != "_" and not hasattr(TlsTransport, name)}
+
+    # Only the kernel's copying between sockets needs `get_protocol`, and that is impossible with TLS.
+    assert missing == {"get_protocol", "get_write_buffer_limits", "is_reading"}
 
 
 def test_incomplete_records_of_two_connections_do_not_mix() -> None:
