@@ -32,6 +32,8 @@ from hashlib import blake2b
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
+from librt.strings import read_f64_le
+
 from lb.support.linux import create_memfd, seal_memfd
 from lb.support.memo import memoise
 
@@ -41,29 +43,30 @@ if TYPE_CHECKING:
 SLOTS_MAX: Final = 262_144  # 4 MiB. Pages use no memory until they are written.
 CACHED_KEYS_MAX: Final = 8_192  # Keys per table whose slot a worker caches.
 CACHED_KEY_BYTES_MAX: Final = 64  # Longer keys are not cached, because clients control key length.
+HASHED_BYTES_MAX: Final = 32 * 1024  # For the latest keys of a table, whose digests a worker remembers.
 NUMBER_MAX: Final = sys.float_info.max / 2  # The product with any tag is still finite.
 
 FORMAT: Final = 1
 MAGIC: Final = b"LBTABL\0" + bytes([FORMAT])
 SALT_BYTES: Final = 32
 _HEADER: Final = Struct("=8sQ32s")
-_SLOT: Final = Struct("@dd")
-_BUCKET: Final = Struct("@16d")
+_SLOT: Final = Struct("<dd")
 _DIGEST_BYTES: Final = 16
 _SLOT_BYTES: Final = 16
 _SLOTS_OFFSET: Final = 64  # The offset of the first slot.
 _BUCKET_SLOTS: Final = 8
+_BUCKET_BYTES: Final = _BUCKET_SLOTS * _SLOT_BYTES
+_HASHED_KEY_BYTES: Final = 200  # The memory that a remembered digest needs besides its key.
 
 
 class _CachedSlot:
-    """A key's tag, and its slot as a slice of bytes and as the index of its first float64."""
+    """A key's tag, and the bytes of its slot."""
 
-    __slots__ = ("index", "span", "tag")
+    __slots__ = ("span", "tag")
 
     def __init__(self, tag: float, span: slice) -> None:
         self.tag = tag
         self.span = span
-        self.index: int = span.start // 8
 
 
 def create_table_memory(slots: int = SLOTS_MAX) -> int:
@@ -92,42 +95,40 @@ class SharedTableMemory:
         Raises:
             ValueError: The memory has a different format, for example from another version.
         """
-        mapped = mmap.mmap(memory, 0) if isinstance(memory, int) else memory
-        self._view = memoryview(mapped)
-        size = len(self._view)
+        self._memory = mmap.mmap(memory, 0) if isinstance(memory, int) else memory
+        size = len(self._memory)
         if size < _SLOTS_OFFSET:
             raise ValueError(
                 "internal error: the memory that workers share for plugin tables is too short to hold a table"
             )
-        magic, slots, self._salt = _HEADER.unpack_from(self._view)
+        magic, slots, self._salt = _HEADER.unpack_from(self._memory)
         if magic != MAGIC or size != _SLOTS_OFFSET + slots * _SLOT_BYTES or slots & (slots - 1):
             raise ValueError("the plugin table in the workers' shared memory has an unsupported format")
         self._buckets = slots // _BUCKET_SLOTS
-        self._numbers = self._view.cast("d")
 
     def close(self) -> None:
         """Release the memory. No table may be used afterwards."""
-        self._numbers.release()
-        self._view.release()
+        self._memory.close()
 
     def table(self, name: str) -> SharedTable:
         """Return the table with this name, which is the same in all workers."""
         person = blake2b(name.encode(), digest_size=blake2b.PERSON_SIZE).digest()
         hasher = blake2b(digest_size=_DIGEST_BYTES, key=self._salt, person=person)
-        return SharedTable(self._view, self._numbers, self._buckets, hasher)
+        return SharedTable(self._memory, self._buckets, hasher)
 
 
 class SharedTable:
     """An implementation of `lb.plugin.Table`. A value of zero is the same as no entry."""
 
-    __slots__ = ("_hasher", "_last_hashed", "_mask", "_numbers", "_slot_cache", "_view")
+    __slots__ = ("_hashed", "_hashed_bytes", "_hasher", "_mask", "_memory", "_slot_cache")
 
-    def __init__(self, view: memoryview, numbers: memoryview[float], buckets: int, hasher: blake2b) -> None:
-        self._view = view
-        self._numbers = numbers  # The same memory, as float64 values.
+    def __init__(self, memory: mmap.mmap, buckets: int, hasher: blake2b) -> None:
+        self._memory = memory
         self._mask = buckets - 1
         self._hasher = hasher
-        self._last_hashed: tuple[bytes | None, float, int] = None, 0.0, 0  # A key is read, and then written.
+        # A key is read and then written, and one without a value has no slot to cache.
+        self._hashed: dict[bytes, tuple[float, int]] = {}
+        self._hashed_bytes = 0
         self._slot_cache: dict[bytes, _CachedSlot] = {}
 
     def get(self, key: bytes) -> float:
@@ -149,29 +150,35 @@ class SharedTable:
             return
         cached = self._slot_cache.get(key)
         if cached is not None and self._read(cached) != 0.0:
-            self._view[cached.span] = _write(value * cached.tag, value)
+            self._memory[cached.span] = _write(value * cached.tag, value)
             return
         tag, bucket = self._tag_and_bucket(key)
         offset, number = self._find(tag, bucket)
         if number != 0.0:  # Many keys never return, and would only displace the others from the cache.
             self._cache_slot(key, tag, offset)
-        self._view[offset : offset + _SLOT_BYTES] = _write(value * tag, value)
+        self._memory[offset : offset + _SLOT_BYTES] = _write(value * tag, value)
 
     def _read(self, slot: _CachedSlot) -> float:
         """Return a slot's number, or 0.0 if the slot now has another key or was written meanwhile."""
-        number = self._numbers[slot.index + 1]
-        return number if self._numbers[slot.index] == number * slot.tag else 0.0
+        data = self._memory[slot.span]
+        number = read_f64_le(data, 8)
+        return number if read_f64_le(data, 0) == number * slot.tag else 0.0
 
     def _tag_and_bucket(self, key: bytes) -> tuple[float, int]:
         """Return a key's tag and the offset of its bucket."""
-        last_key, tag, bucket = self._last_hashed
-        if key is not last_key:
-            hasher = self._hasher.copy()
-            hasher.update(key)
-            digest = hasher.digest()
-            tag = 1.0 + float(_read_56_bits(digest, 9) >> 4) / 2.0**52
-            bucket = _SLOTS_OFFSET + (_read_56_bits(digest, 0) & self._mask) * _BUCKET_SLOTS * _SLOT_BYTES
-            self._last_hashed = key, tag, bucket
+        known = self._hashed.get(key)
+        if known is not None:
+            return known
+        hasher = self._hasher.copy()
+        hasher.update(key)
+        digest = hasher.digest()
+        tag = 1.0 + float(_read_56_bits(digest, 9) >> 4) / 2.0**52
+        bucket = _SLOTS_OFFSET + (_read_56_bits(digest, 0) & self._mask) * _BUCKET_BYTES
+        if self._hashed_bytes >= HASHED_BYTES_MAX:
+            self._hashed.clear()
+            self._hashed_bytes = 0
+        self._hashed[key] = tag, bucket
+        self._hashed_bytes += len(key) + _HASHED_KEY_BYTES
         return tag, bucket
 
     def _find(self, tag: float, bucket: int) -> tuple[int, float]:
@@ -180,15 +187,15 @@ class SharedTable:
 
         An absent key gets the value 0.0, and the first unused slot, or else that of the smallest value.
         """
-        found: tuple[float, ...] = _read_bucket(self._view, bucket)
+        data = self._memory[bucket : bucket + _BUCKET_BYTES]
         victim, smallest = 0, NUMBER_MAX
-        for slot in range(_BUCKET_SLOTS):
-            number = found[2 * slot + 1]
-            if number != 0.0 and found[2 * slot] == number * tag:
-                return bucket + slot * _SLOT_BYTES, number
+        for at in range(0, _BUCKET_BYTES, _SLOT_BYTES):
+            number = read_f64_le(data, at + 8)
+            if number != 0.0 and read_f64_le(data, at) == number * tag:
+                return bucket + at, number
             if smallest != 0.0 and (number == 0.0 or number < smallest):
-                victim, smallest = slot, number
-        return bucket + victim * _SLOT_BYTES, 0.0
+                victim, smallest = at, number
+        return bucket + victim, 0.0
 
     def _cache_slot(self, key: bytes, tag: float, offset: int) -> None:
         if len(key) <= CACHED_KEY_BYTES_MAX:
@@ -204,5 +211,4 @@ def _read_56_bits(data: bytes, start: int) -> int:
     return number
 
 
-_read_bucket: Final = _BUCKET.unpack_from
 _write: Final = _SLOT.pack
