@@ -13,7 +13,7 @@ of the normal form then equals that reading of the received path with its dot se
 
 import codecs
 import re
-from functools import lru_cache
+from functools import cache, lru_cache
 from itertools import product
 from string import hexdigits
 from typing import Final
@@ -21,6 +21,7 @@ from urllib.parse import quote
 
 from lb.errors import ClientError
 from lb.http.work_budget import STEP_WORK, charge, charge_once, current_budget, remembered
+from lb.support.charset import charset, consists_of
 
 # An ACME HTTP-01 challenge. The token is base64url with at least 128 bits (RFC 8555 8.1, 8.3).
 ACME_CHALLENGE_PATH: Final = re.compile(rb"/\.well-known/acme-challenge/([A-Za-z0-9_-]{22,128})")
@@ -254,9 +255,14 @@ def percent_decode(text: str) -> bytes:
 def percent_encode(text: str | bytes, safe: str = PATH_LITERALS) -> str:
     """Encode all but the unreserved and the `safe` characters, and charge that to the request's budget."""
     data = text.encode() if isinstance(text, str) else text
-    unsafe = data.translate(None, (_UNRESERVED + safe).encode())
-    charge(STEP_WORK + (_STOP_WORK if unsafe else 1) * len(data))
-    return quote(data, safe=safe) if unsafe else data.decode()
+    is_safe = consists_of(data, _unencoded_bytes(safe))
+    charge(STEP_WORK + (1 if is_safe else _STOP_WORK) * len(data))
+    return data.decode() if is_safe else quote(data, safe=safe)
+
+
+@cache
+def _unencoded_bytes(safe: str) -> bytes:
+    return charset((_UNRESERVED + safe).encode())
 
 
 def _decode_escapes(data: bytes) -> bytes:

@@ -212,6 +212,7 @@ class FileAccessChecker:
             if files.external_symlinks or any(own.startswith(root) or root.startswith(own) for own in roots)
         ]
         self._prefix = canonical_prefix(route)
+        self._base_url = mount_prefix(route.mount_path)
         self._scripts = front_controller_urls(route, roots, self._mounts)
         self._page_mounts = page_mounts_by_script(self._scripts, self._prefix, roots)
         self._applications = [  # These protect a whole application with a check that this route lacks.
@@ -277,7 +278,7 @@ class FileAccessChecker:
         request.host = routed_host(self._route.hosts, request.host)
         urls = self._file_urls(request.host, name, real)
         # A rewrite by regular expression cannot be inverted, but this URL is known to lead here.
-        urls.setdefault(request.path + suffix, mount_prefix(self._route.mount_path))
+        urls.setdefault(request.path + suffix, self._base_url)
         for url, base_url in urls.items():
             refusal = self._check_file_url(request, url, base_url, real)
             if refusal is not None:
@@ -581,9 +582,9 @@ class FileAccessChecker:
             if not _serves_host(mount, host):
                 continue
             above = [each[len(root) - 1 : -1] for each in self._roots if each.startswith(root)]
-            base_url = prefix + _percent_encode(above[0]) if above else mount_prefix(self._route.mount_path)
+            base_url = prefix + _percent_encode(above[0]) if above else self._base_url
             if mount.name == self._route.name and prefix != mount_prefix(mount.mount_path):
-                base_url = mount_prefix(self._route.mount_path)  # A rewrite creates no exception.
+                base_url = self._base_url  # A rewrite creates no exception.
             for file_path in file_paths:
                 if file_path.startswith(root):
                     url = prefix + _percent_encode(file_path[len(root) - 1 :])
