@@ -156,9 +156,9 @@ def copy_request_with_changes(
     return RequestHead(head.raw, head.method, target, head.minor, fields)
 
 
-def with_headers(head: RequestHead, forwarded: bytes) -> RequestHead:
-    """Return a copy of `head` with new header lines. Framing and host are unchanged."""
-    fields = head.fields.with_forwarded(forwarded)
+def with_headers(head: RequestHead, forwarded: bytes, *, same_authorization: bool = False) -> RequestHead:
+    """Return a copy of `head` with new header lines, as in `with_forwarded`. Framing and host stay."""
+    fields = head.fields.with_forwarded(forwarded, same_authorization=same_authorization)
     return RequestHead(head.raw, head.method, head.target, head.minor, fields)
 
 

@@ -44,6 +44,7 @@ from lb.plugin.message_state import (
     client_request_id_of,
     cookie_of,
     identity_of,
+    listener_of,
     public_host_of,
     readings_of,
     request_id_of,
@@ -147,7 +148,7 @@ class Request(RequestState):
     @property
     def listener(self) -> str:
         """The name of the listener that received the request."""
-        return self._origin.route_labels[0]
+        return listener_of(self)
 
     @property
     def route(self) -> str:

@@ -7,7 +7,7 @@ They are base classes, so that a third-party plugin does not implement one by th
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 
-from lb.plugin.subrequests import Call, ResultCallback, Subrequest, SubrequestResult
+from lb.plugin.subrequests import SendSubrequest, fail_subrequest
 
 if TYPE_CHECKING:
     from lb.limits.hint_outbox import HintOutbox
@@ -19,6 +19,8 @@ class WorkerServices(ABC):
 
     hint_outbox: HintOutbox | None
     """Passes the counts of a limit to the other members of a cluster."""
+    send_subrequest: SendSubrequest
+    """Sends a request to an upstream. See `lb.plugin.subrequests`."""
 
     @abstractmethod
     def limit_table(self, limit_id: str) -> Table:
@@ -28,16 +30,13 @@ class WorkerServices(ABC):
     def redirect_table(self) -> dict[str, str]:
         """Return the table that the config loader has built for this plugin entry. Do not change it."""
 
-    @abstractmethod
-    def send_subrequest(self, request: Subrequest, on_result: ResultCallback) -> Call | None:
-        """Send a request to an upstream. See `lb.plugin.subrequests`."""
-
 
 class OfflineServices(WorkerServices):
     """The services in a test or a dry run, which has neither a cluster nor upstreams."""
 
     def __init__(self, context: Context) -> None:
         self.hint_outbox = None
+        self.send_subrequest = fail_subrequest
         self._context = context
 
     def limit_table(self, limit_id: str) -> Table:
@@ -45,9 +44,6 @@ class OfflineServices(WorkerServices):
 
     def redirect_table(self) -> dict[str, str]:
         return {}
-
-    def send_subrequest(self, request: Subrequest, on_result: ResultCallback) -> None:
-        on_result(SubrequestResult(0, [], None, "upstreams exist only in a worker"))
 
 
 def services_of(context: Context) -> WorkerServices:

@@ -93,3 +93,8 @@ Sends a request, and calls back once with its result, unless the request is canc
 
 If the request fails at once, the callback comes before the function returns, perhaps with None.
 """
+
+
+def fail_subrequest(_request: Subrequest, on_result: ResultCallback) -> None:
+    """The `SendSubrequest` of a test or a dry run."""
+    on_result(SubrequestResult(0, [], None, "upstreams exist only in a worker"))

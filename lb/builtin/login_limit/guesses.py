@@ -24,9 +24,9 @@ class GuessResult(Enum):
     WRONG = "wrong"
 
 
-# In tenths of a guess. An unclear result cannot be free, because a client can avoid a clear one and still
-# learn it, for example from its session. It cannot cost much, because right passwords get it too.
-COSTS: Final = {GuessResult.RIGHT: 0, GuessResult.UNCLEAR: 1, GuessResult.WRONG: 10}
+# In tenths of a guess. Only a right one is free, because a client can avoid a clear result and still learn
+# it, for example from its session. An unclear one cannot cost much, because right passwords get it too.
+COSTS: Final = {GuessResult.UNCLEAR: 1, GuessResult.WRONG: 10}
 
 _SAFE_METHODS: Final = (b"GET", b"HEAD", b"OPTIONS")
 # Backends parse the header leniently, so this accepts more than the grammar of RFC 9110, section 11.4.

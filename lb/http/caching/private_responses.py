@@ -7,6 +7,7 @@ from lb.http.headers import Headers
 _FOR_SHARED_CACHES: Final = ("public", "private", "s-maxage")  # `private` may be limited to some headers.
 # Shared caches give headers whose names end like this precedence over Cache-Control (RFC 9213).
 _TARGETED_HEADERS: Final = ("-cache-control", "edge-control", "surrogate-control", "x-accel-expires")
+_TARGETED_BYTES: Final = [name.encode() for name in _TARGETED_HEADERS]
 
 
 def mark_private(headers: Headers) -> None:
@@ -17,5 +18,7 @@ def mark_private(headers: Headers) -> None:
     if "no-store" not in words and ("private" not in directives or "public" in words):
         retained = [each for at, each in enumerate(directives) if words[at] not in _FOR_SHARED_CACHES]
         headers.set("Cache-Control", ", ".join(["private", *retained]))
-    for name in [name for name, _ in headers if name.lower().endswith(_TARGETED_HEADERS)]:
-        headers.remove(name)
+    lines = headers.forwarded.lower()
+    if any(each in lines for each in _TARGETED_BYTES):  # Few responses need the slower search by name.
+        for name in [name for name, _ in headers if name.lower().endswith(_TARGETED_HEADERS)]:
+            headers.remove(name)

@@ -203,8 +203,10 @@ class Http1Pool(Pool):
         idle = self._idle
         for index in range(len(idle) - 1, -1, -1):
             idle_s = now - idle[index].idle_since
+            if idle_s < 0:  # Hundreds of connections may be resting, so this cheap test comes first.
+                continue
             if idle[index].pool_key == pool_key and (
-                self._idle_estimator.is_safe_idle_time(idle_s) if avoid_race else idle_s >= 0
+                not avoid_race or self._idle_estimator.is_safe_idle_time(idle_s)
             ):
                 connection = idle.pop(index)
                 if connection.is_reusable(now):

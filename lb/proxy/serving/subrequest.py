@@ -20,6 +20,7 @@ from lb.proxy.serving.live_config import LiveConfig
 from lb.proxy.worker_state import WorkerState
 
 LISTENERS_CACHED_MAX: Final = 64
+HEADS_CACHED_MAX: Final = 32  # There are few, because a client can choose a long host.
 _FIXED_FIELDS_MAX: Final = 3  # Host, Via and Content-Length
 _INCOMPLETE: Final = Reply(502, "backend_bad_response", "the body is incomplete or too large")
 
@@ -53,12 +54,22 @@ def _listener_named(name: str) -> Listener:
 
 
 def _head_of(request: Subrequest) -> RequestHead:
-    length = "Content-Length: 0\r\n" if request.method in ("POST", "PUT", "PATCH") else ""
-    fixed = f"Host: {request.host}\r\nVia: {request.via}\r\n{length}"
-    raw = f"{request.method} {request.target} HTTP/1.1\r\n{fixed}\r\n".encode("latin-1")
+    head = _fixed_head(request.method, request.target, request.host, request.via)
     # The parser would remove headers such as X-Forwarded-Uri, which clients must not send.
-    lines = "".join([f"\r\n{name}: {value}" for name, value in request.headers])
-    return with_headers(parse_request(raw, None, len(raw), _FIXED_FIELDS_MAX), lines.encode("latin-1"))
+    pieces: list[str] = []
+    has_authorization = False
+    for name, value in request.headers:
+        pieces += ["\r\n", name, ": ", value]
+        has_authorization = has_authorization or name.lower() == "authorization"
+    return with_headers(head, "".join(pieces).encode("latin-1"), same_authorization=not has_authorization)
+
+
+@lru_cache(maxsize=HEADS_CACHED_MAX)
+def _fixed_head(method: str, target: str, host: str, via: str) -> RequestHead:
+    """Return the part that many requests have in common. The caller must not change it."""
+    length = "Content-Length: 0\r\n" if method in ("POST", "PUT", "PATCH") else ""
+    raw = f"{method} {target} HTTP/1.1\r\nHost: {host}\r\nVia: {via}\r\n{length}\r\n".encode("latin-1")
+    return parse_request(raw, None, len(raw), _FIXED_FIELDS_MAX)
 
 
 class _ResponseCollector(ResponseFilter):
