@@ -1,13 +1,12 @@
-"""Runs an import: translates a config, makes it load, and accounts for each directive."""
+"""Runs an import: translates a config, checks the result, and accounts for each directive."""
 
 from typing import NamedTuple
 
-from lb.nginx_import.output.remedies import settle
+from lb.nginx_import.checking.repairs import checked_translation
 from lb.nginx_import.output.toml_text import block_lines, report_lines
 from lb.nginx_import.output.unused import list_unused
 from lb.nginx_import.semantics.report import Remark, Severity
 from lb.nginx_import.syntax.tree import NginxConfig, NginxSyntaxError
-from lb.nginx_import.translation.sites import translate_config
 
 
 class ImportResult(NamedTuple):
@@ -24,8 +23,7 @@ class ImportResult(NamedTuple):
 def import_config(config: NginxConfig) -> ImportResult:
     """Translate an nginx config. Raises OperatorError if it has no server, or if no result loads."""
     _require_servers(config)
-    draft = translate_config(config)
-    blocks = settle(draft)
+    draft, blocks = checked_translation(config)
     report = draft.report
     for route in (each for site in draft.sites for each in site.routes):
         if error := route.handling.closed_by:

@@ -50,11 +50,16 @@ class _Port(NamedTuple):
 def sample_urls(config: NginxConfig) -> list[SampleUrl]:
     """Return up to SAMPLES_MAX distinct requests, for each server's rules and each name on each port."""
     urls: dict[tuple[object, ...], SampleUrl] = {}
-    for url in islice(_Servers(config).samples(), SAMPLES_MAX):
+    for url in islice(all_samples(config), SAMPLES_MAX):
         request = url.scheme, url.host, url.port, url.target, url.method, url.headers
         if request not in urls or (url.is_refused and not urls[request].is_refused):
             urls[request] = url
     return list(urls.values())
+
+
+def all_samples(config: NginxConfig) -> Iterator[SampleUrl]:
+    """Yield the requests of `sample_urls` without its limit. Some may be repeated."""
+    return _Servers(config).samples()
 
 
 class _Servers:

@@ -1,7 +1,6 @@
 """Loads a draft as `lb check` would, but without the certificates and password files that it names."""
 
 import os
-from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
 from lb.config.load import ConfigErrors, Problem, read_and_validate
@@ -25,30 +24,36 @@ class Objection(NamedTuple):
     block: Block | None
 
 
-def find_objections(blocks: list[Block]) -> list[Objection]:
-    """Return the errors that `lb check` would report on a machine that has all files."""
-    with TemporaryDirectory() as directory:
-        stand_ins: dict[str, str] = {}
-        owned = [
-            (line, block)
-            for block in blocks
-            for line in block_lines(
-                block._replace(settings=_with_stand_ins(block.settings, directory, stand_ins))
-            )
+class LoadResult(NamedTuple):
+    """The loaded config, or else None and the errors."""
+
+    config: Config | None
+    objections: list[Objection]
+
+
+def load_draft(blocks: list[Block], directory: str) -> LoadResult:
+    """Load a draft as if this machine had all its files. The config refers to stand-ins in `directory`."""
+    stand_ins: dict[str, str] = {}
+    owned = [
+        (line, block)
+        for block in blocks
+        for line in block_lines(
+            block._replace(settings=_with_stand_ins(block.settings, directory, stand_ins))
+        )
+    ]
+    path = os.path.join(directory, "lb.toml")
+    texts = {**dict.fromkeys(stand_ins.values(), _STAND_IN_USER), path: "\n".join(x for x, _ in owned)}
+    for name, text in texts.items():
+        with open(name, "w", encoding="utf-8") as file:
+            file.write(text)
+    try:
+        return LoadResult(_load(path), [])
+    except ConfigErrors as errors:
+        objections = [
+            Objection(each, errors.findings.get(each), owned[each.line - 1][1] if each.line else None)
+            for each in errors.problems
         ]
-        path = os.path.join(directory, "lb.toml")
-        texts = {**dict.fromkeys(stand_ins.values(), _STAND_IN_USER), path: "\n".join(x for x, _ in owned)}
-        for name, text in texts.items():
-            with open(name, "w", encoding="utf-8") as file:
-                file.write(text)
-        try:
-            _load(path)
-        except ConfigErrors as errors:
-            return [
-                Objection(each, errors.findings.get(each), owned[each.line - 1][1] if each.line else None)
-                for each in errors.problems
-            ]
-    return []
+        return LoadResult(None, objections)
 
 
 def can_append_header(name: str) -> bool:
@@ -70,9 +75,10 @@ def _with_stand_ins(settings: Table, directory: str, stand_ins: dict[str, str]) 
     return {**settings, "plugins": plugins}
 
 
-def _load(path: str) -> None:
+def _load(path: str) -> Config:
     validated = read_and_validate(path, {})
     plugins = validated.validate_plugins(validated.config)
     if plugins.findings:
         raise build_config_errors(validated.files, plugins.findings)
     validated.require(Stage.COMPLETE, Subject(plugins.config, validated.files))
+    return plugins.config

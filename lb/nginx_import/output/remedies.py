@@ -8,20 +8,19 @@ from collections.abc import Iterable
 from copy import deepcopy
 from dataclasses import replace
 from functools import cache
-from typing import Final
+from typing import Final, NamedTuple
 
+from lb.config.sections.schema import Config
 from lb.config.source.findings import Fix
 from lb.errors import ExitCode, OperatorError
 from lb.nginx_import.output.layout import Block, lay_out
-from lb.nginx_import.output.loading import Objection, can_append_header, find_objections
+from lb.nginx_import.output.loading import Objection, can_append_header, load_draft
 from lb.nginx_import.output.site_defaults import with_site_defaults
 from lb.nginx_import.semantics.report import UntranslatableError
 from lb.nginx_import.translation.drafts import ConfigDraft, PoolDraft, RouteDraft, SiteDraft, closed_handling
 
 ROUNDS_MAX: Final = 40
-SITES_PER_BATCH: Final = (
-    25  # The loader lists a limited number of errors, so small batches need fewer rounds.
-)
+SITES_PER_BATCH: Final = 25  # The loader lists only some errors, so small batches need fewer rounds.
 
 
 class UnloadableError(OperatorError):
@@ -30,24 +29,32 @@ class UnloadableError(OperatorError):
     exit_status = ExitCode.INVALID_CONFIG
 
 
-def settle(draft: ConfigDraft) -> list[Block]:
-    """Change a draft until it loads, and return its tables. Raises UnloadableError."""
+class SettledDraft(NamedTuple):
+    """The tables of a draft that loads. `config` is the result of loading them, or None if there are none."""
+
+    blocks: list[Block]
+    config: Config | None
+
+
+def settle(draft: ConfigDraft, directory: str) -> SettledDraft:
+    """Change a draft until it loads. `directory` is for `load_draft`. Raises UnloadableError."""
     if len(draft.sites) > SITES_PER_BATCH:
         sites = list(draft.sites)
         for start in range(0, len(sites), SITES_PER_BATCH):
-            _settle_sites(draft, set(sites[start : start + SITES_PER_BATCH]))
-    blocks = _settle_sites(draft, set(draft.sites))
-    shorter = with_site_defaults(blocks)
-    return blocks if shorter is blocks or find_objections(shorter) else shorter
+            _settle_sites(draft, set(sites[start : start + SITES_PER_BATCH]), directory)
+    settled = _settle_sites(draft, set(draft.sites), directory)
+    shorter = with_site_defaults(settled.blocks)
+    config = None if shorter is settled.blocks else load_draft(shorter, directory).config
+    return settled if config is None else SettledDraft(shorter, config)
 
 
-def _settle_sites(draft: ConfigDraft, sites: set[SiteDraft]) -> list[Block]:
+def _settle_sites(draft: ConfigDraft, sites: set[SiteDraft], directory: str) -> SettledDraft:
     objections: list[Objection] = []
     for _ in range(ROUNDS_MAX):
         blocks = lay_out(draft.listeners, [each for each in draft.sites if each in sites])
-        objections = find_objections(blocks) if blocks else []
+        config, objections = load_draft(blocks, directory) if blocks else (None, [])
         if not objections:
-            return blocks
+            return SettledDraft(blocks, config)
         # One error can cause others, so nothing is closed while a milder remedy is left.
         if not [each for each in objections if _apply_remedy(draft, each)]:
             once_each = {each.block.header: each for each in reversed(objections) if each.block}

@@ -1,6 +1,7 @@
 """Runs nginx's rewrite phase and its choice of a location for a class of requests."""
 
 import re
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Final, NamedTuple
@@ -108,10 +109,11 @@ class Processing:
 
 
 class ConfigContext:
-    """What all servers of a config share."""
+    """What all servers of a config share. Those in `without_prefixes` get expressions in their place."""
 
-    def __init__(self, config: NginxConfig) -> None:
+    def __init__(self, config: NginxConfig, without_prefixes: Collection[Directive] = ()) -> None:
         self.config = config
+        self.without_prefixes = without_prefixes
         self.report = ImportReport()
         self.unknown = UnknownDirectives(config.http)
         self.maps = {each.args[1].lstrip("$").lower(): each for each in config.http.find("map")}

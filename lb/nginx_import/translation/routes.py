@@ -193,7 +193,8 @@ def _path_of(section: _Section, rules: ServerRules, exact: set[str], earlier: li
         return "/"
     # Accord's prefixes outrank all expressions, match whole segments, and take `/a` along with `/a/`.
     bare = paths.text.removesuffix("/")
-    if bare != paths.text and _PLAIN_PATH.fullmatch(paths.text):
+    may_be_prefix = rules.server not in rules.context.without_prefixes
+    if may_be_prefix and bare != paths.text and _PLAIN_PATH.fullmatch(paths.text):
         handlings = [each.handling for each in section.variants]
         owner = rules.locations.find_path(bare)
         gives_bare_path_nothing = all(

@@ -2,6 +2,7 @@
 
 import os
 import re
+from collections.abc import Collection
 from copy import copy
 
 from lb.nginx_import.semantics.clients import ClientSource
@@ -24,9 +25,9 @@ from lb.nginx_import.translation.listeners import find_ports, translate_listener
 from lb.nginx_import.translation.routes import translate_routes
 
 
-def translate_config(config: NginxConfig) -> ConfigDraft:
+def translate_config(config: NginxConfig, without_prefixes: Collection[Directive] = ()) -> ConfigDraft:
     """Return the listeners and sites for an nginx config."""
-    context = ConfigContext(config)
+    context = ConfigContext(config, without_prefixes)
     translator = _ServerTranslator(context)
     ports = [(each, PortNames(each, context.report)) for each in find_ports(config.http, context.report)]
     all_names = dict.fromkeys(name for _, names in ports for name in names.own)

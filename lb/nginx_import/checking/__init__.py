@@ -1,0 +1,1 @@
+"""Checks a loaded draft against what nginx does with sample requests."""
