@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from lb.compare.answers import ProxyAnswer
 from lb.compare.requests import Request
-from lb.compare.verdicts import Difference, Kind
+from lb.compare.verdicts import HARMLESS, Difference, Kind
 from lb.support.json_types import JsonDict
 
 EXAMPLES_MAX: Final = 5  # The requests that the text shows for each group.
@@ -25,6 +25,7 @@ HEADINGS: Final = {
     Kind.CONTENT: "Other content",
     Kind.HEADER: "Other headers",
     Kind.UNTESTED: "Not compared, because both proxies failed",
+    Kind.STRAY: "Sent to another name's server before, refused now, which does no harm",
     Kind.REFUSAL: "Refused in another way, which does no harm",
 }
 
@@ -86,7 +87,7 @@ class Report(NamedTuple):
     @property
     def has_failed(self) -> bool:
         """Whether the move is not known to be correct."""
-        return bool(self.problem) or any(each.kind is not Kind.REFUSAL for each in self.findings)
+        return bool(self.problem) or any(each.kind not in HARMLESS for each in self.findings)
 
     def to_dict(self) -> JsonDict:
         """Return the JSON output, which has every difference."""

@@ -9,7 +9,7 @@ import operator
 import re
 from collections import Counter
 from collections.abc import Callable, Sequence
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 from functools import reduce
 from typing import Final, NamedTuple
 
@@ -19,7 +19,7 @@ from lb.compare.requests import Request
 
 ROUNDS_MAX: Final = 3  # The third shows whether a page only alternates between backends.
 # If both proxies answer like this, the request has probably not reached the rule that it should test.
-UNTESTED: Final = frozenset({429, 502, 504, *Failure}) - {Failure.CLOSED}
+UNTESTED: Final = frozenset({429, 502, 504, *Failure}) - {Failure.CLOSED, Failure.TLS}
 BY_RULE: Final = frozenset(
     {401, 403, Failure.CLOSED}
 )  # Neither a missing file nor a bad request causes these.
@@ -41,7 +41,19 @@ class Kind(StrEnum):
     CONTENT = "content"
     HEADER = "header"
     UNTESTED = "untested"
-    REFUSAL = "refusal"  # The only kind that a correct move has.
+    STRAY = "stray"
+    REFUSAL = "refusal"
+
+
+HARMLESS: Final = frozenset({Kind.STRAY, Kind.REFUSAL})  # A correct move has these too.
+
+
+class Purpose(Enum):
+    """What nginx's config says about a request."""
+
+    UNKNOWN = auto()
+    REFUSED = auto()  # A rule refuses it.
+    STRAY = auto()  # Its name has no server on this port, so the first one gets it.
 
 
 class Difference(NamedTuple):
@@ -64,8 +76,9 @@ class Judge:
         self.reached: set[Request] = set()  # The old proxy served or redirected these, or asked for a login.
         self._ask_both, self._trial = ask_both, trial
 
-    def compare(self, request: Request, *, has_refusing_rule: bool = False) -> Difference | None:
+    def compare(self, request: Request, purpose: Purpose = Purpose.UNKNOWN) -> Difference | None:
         """Return the difference for a request, if any."""
+        has_refusing_rule = purpose is Purpose.REFUSED
         old: list[ProxyAnswer] = []
         new: list[ProxyAnswer] = []
         for _ in range(ROUNDS_MAX):
@@ -84,7 +97,9 @@ class Judge:
             return _response_difference(request, old, new)
         kind = _status_kind(old, answer)
         may_be_directory = kind in (Kind.OPENED, Kind.REFUSAL) and not has_refusing_rule
-        if may_be_directory and self._is_unlisted_directory(request, old[0], answer):
+        if purpose is Purpose.STRAY and _has_lost_nothing(request, old[0], answer):
+            kind = Kind.STRAY
+        elif may_be_directory and self._is_unlisted_directory(request, old[0], answer):
             kind = Kind.REFUSAL
         elif kind is Kind.REFUSAL and answer.status == 404 and not answer.is_denied:
             kind = Kind.UNPROTECTED if has_refusing_rule or old[0].status in BY_RULE else kind
@@ -113,6 +128,12 @@ class Judge:
         """Return each proxy's status and body, without the path that an error page may quote."""
         path = request.path[1:].encode()
         return [(each.status, each.body.replace(path, b"")) for each in self._ask_both(request)]
+
+
+def _has_lost_nothing(request: Request, old: ProxyAnswer, new: ProxyAnswer) -> bool:
+    """Whether a name has no site now, and was not redirected to the port on which it has one."""
+    has_no_site = new.status == Failure.TLS or (new.status == 404 and new.is_denied)
+    return has_no_site and not re.match(rf"https?://{re.escape(request.host)}[:/]", old.location)
 
 
 def _agree(old: ProxyAnswer, new: ProxyAnswer) -> bool:

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
+from lb.http.routes.host_patterns import patterns_that_cover
 from lb.nginx_import.semantics.examples import examples_of
 from lb.nginx_import.semantics.probes import Probe, probes_of
 from lb.nginx_import.semantics.servers import host_names, listens_of, written_names
@@ -24,6 +25,7 @@ class SampleUrl(NamedTuple):
         headers: The names are in lower case.
         source: The rule's file and line.
         is_refused: The rule refuses this request, at least from some addresses or without a login.
+        is_stray: No server on the port has the name, and none is marked as the default, so the first gets it.
     """
 
     scheme: str
@@ -35,6 +37,7 @@ class SampleUrl(NamedTuple):
     headers: tuple[tuple[str, str], ...]
     source: str
     is_refused: bool
+    is_stray: bool = False
 
     @property
     def target(self) -> str:
@@ -95,9 +98,14 @@ class _Servers:
             default = self._defaults.get(port) or next(iter(servers))
             own = {name for server in servers for name in self._names[server]}
             # A named server is rarely meant for unknown names just because it comes first.
-            unknown = [self._unknown_name] if port in self._defaults or not self._names[default] else []
+            is_meant = port in self._defaults or not self._names[default]
+            unknown = [self._unknown_name] if is_meant else []
             others = [name for name in self._all_names if name not in own]
-            yield from self._requests(port, default, unknown + others)
+            for sample in self._requests(port, default, unknown + others):
+                is_named = not own.isdisjoint(
+                    x.replace("*", "sample") for x in patterns_that_cover(sample.host)
+                )
+                yield sample._replace(is_stray=not (is_meant or is_named))
 
     def _share_tls(self) -> None:
         """Apply `ssl` to all servers of a port, as nginx does if one of them has it."""

@@ -10,7 +10,7 @@ from lb.compare.answers import Failure, ProxyAnswer, Trial, normalise
 from lb.compare.headers import compared_headers
 from lb.compare.report import coverage_problem
 from lb.compare.requests import Request
-from lb.compare.verdicts import Judge, Kind
+from lb.compare.verdicts import Judge, Kind, Purpose
 
 REQUEST = Request("GET", "shop.example", "/a/b")
 TRIAL = Trial("https", {443, 8443}, {"shop.example"})
@@ -53,7 +53,8 @@ def answer(spec: int | str) -> ProxyAnswer:
         ([400], [404], Kind.REFUSAL),
         ([404], [503], Kind.STATUS),
         ([502], [502], Kind.UNTESTED),
-        ([Failure.TLS], [Failure.TLS], Kind.UNTESTED),
+        ([Failure.TLS], [Failure.TLS], None),
+        ([Failure.TIMEOUT], [Failure.TIMEOUT], Kind.UNTESTED),
     ],
 )
 def test_verdicts(old: list[int | str], new: list[int | str], kind: Kind | None) -> None:
@@ -87,9 +88,24 @@ FORBIDDEN, PAGE = ProxyAnswer(403), answer("page")
 def test_lost_rule_is_told_from_a_missing_page(path, has_rule, own, others, kind):
     judge = Judge(lambda request: own if request.path == path else others, TRIAL)
 
-    found = judge.compare(REQUEST._replace(target=path), has_refusing_rule=has_rule)
+    found = judge.compare(REQUEST._replace(target=path), Purpose.REFUSED if has_rule else Purpose.UNKNOWN)
 
     assert (found and found.kind) == kind
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "kind"),
+    [
+        (PAGE, NO_SITE, Kind.STRAY),
+        (PAGE, answer(Failure.TLS), Kind.STRAY),
+        (ProxyAnswer(301, "https://other.example/"), NO_SITE, Kind.STRAY),
+        (ProxyAnswer(301, "https://shop.example/"), NO_SITE, Kind.STATUS),
+        (PAGE, MISSING, Kind.BROKEN),
+        (FORBIDDEN, PAGE, Kind.OPENED),
+    ],
+)
+def test_name_without_a_server_on_the_port_may_lose_the_first_one(old, new, kind):
+    assert Judge(lambda _: (old, new), TRIAL).compare(REQUEST, Purpose.STRAY).kind == kind
 
 
 HTML = "Content-Type: text/html"

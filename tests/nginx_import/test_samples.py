@@ -103,6 +103,15 @@ def test_every_name_is_tried_on_every_port():
     assert {(each.scheme, each.port) for each in urls} == {("http", 80), ("https", 443)}
 
 
+@pytest.mark.parametrize(("flag", "stray"), [("", {"b.test"}), ("default_server", set())])
+def test_name_is_stray_unless_a_server_is_meant_for_it(flag, stray):
+    urls = samples(f"""
+        server {{ listen 80 {flag}; server_name *.a.test; }}
+        server {{ listen 81 default_server; server_name b.test c.a.test; }}
+    """)
+    assert {each.host for each in urls if each.is_stray} == stray
+
+
 def test_samples_do_not_multiply():
     names = " ".join(f"n{each}.test" for each in range(100))
     locations = "".join(f"location = /{each} {{ }}" for each in range(100))

@@ -157,7 +157,7 @@ class _Comparison:
         echo_err(f"comparing {format_count(len(requests), 'request')}")
         self._compare_certificates()
         for request in self._with_progress(requests):
-            if difference := self._judge.compare(request, has_refusing_rule=request in self._sources.refused):
+            if difference := self._judge.compare(request, self._sources.purpose_of(request)):
                 self.findings.append(to_finding(difference))
             self._compared.add(request)
 

@@ -11,6 +11,7 @@ from lb.compare.client import Origin
 from lb.compare.logs import choose, parse_log_line
 from lb.compare.requests import SAFE_METHODS, Request, make_request, parse_host
 from lb.compare.url_lists import UrlListError, parse_url_list
+from lb.compare.verdicts import Purpose
 from lb.errors import UsageError
 from lb.nginx_import.samples import SampleUrl, sample_urls
 from lb.nginx_import.syntax.parser import load_config
@@ -30,11 +31,16 @@ class RequestSources:
     def __init__(self, old: Origin, hosts: Sequence[str]) -> None:
         self.requests: dict[Request, None] = {}
         self.rules: dict[Request, str] = {}
-        self.refused: set[Request] = set()  # A rule of nginx refuses these.
+        self._purposes: dict[Request, Purpose] = {}
         self.pages: set[Request] = set()  # These are real URLs, which the old proxy should serve.
         self.notes: list[str] = []
         self._old = old
         self._hosts = hosts
+
+    def purpose_of(self, request: Request) -> Purpose:
+        """Return what nginx's config says about a request. One that visitors send is never stray."""
+        purpose = self._purposes.get(request, Purpose.UNKNOWN)
+        return Purpose.UNKNOWN if purpose is Purpose.STRAY and request in self.pages else purpose
 
     def add_nginx(self, path: str) -> None:
         """Add a request for each rule of the servers that listen like the old proxy's address."""
@@ -60,8 +66,10 @@ class RequestSources:
                 continue
             self.requests[request] = None
             self.rules.setdefault(request, each.source)
-            if each.is_refused and (each.source, each.path) not in parents:
-                self.refused.add(request)
+            if each.is_stray:
+                self._purposes[request] = Purpose.STRAY
+            elif each.is_refused and (each.source, each.path) not in parents:
+                self._purposes[request] = Purpose.REFUSED
 
     def add_list(self, path: str) -> None:
         """Add every URL of a list."""

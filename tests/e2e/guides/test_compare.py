@@ -244,6 +244,10 @@ def test_import_passes_until_it_loses_a_rule(daemon: Make, tmp_path: Path) -> No
             ("refusal", "http://shop.example/static/")
         ]
 
+        ports = (f"http://127.0.0.1:{each}" for each in (old_other, new_other))
+        other = lb(ours, "compare", *ports, *command[3:9])
+        assert (other.status, [each["kind"] for each in other.json()["differences"]]) == (0, ["stray"])
+
         (tmp_path / "urls").write_text("/wrong\n/urls\n")
         wrong = lb(ours, *command[:5], "--urls", str(tmp_path / "urls"), "--host", "shop.example")
         assert (wrong.status, wrong.out) == (ExitCode.FAILURE, "")
