@@ -143,6 +143,8 @@ class Variables:
         if "-" in condition.operator:
             raise UntranslatableError(directive, "Accord has no conditions on files")
         subject, operator = self.value(condition.subject), condition.operator.removeprefix("!")
+        if subject == (Variable("ssl_protocol"),) and operator in ("", "=") and not condition.operand:
+            subject = (Variable("https"),)  # Both are empty without TLS.
         if operator == "=":
             text = self.text(directive, condition.operand)
             result = self._matches(directive, subject, f"^{expressions.escape(text)}$", text)

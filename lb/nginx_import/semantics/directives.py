@@ -26,6 +26,9 @@ _NEEDLESS: Final = re.compile(
     | http2_(idle_timeout|recv_timeout|max_requests|max_field_size|max_header_size)  # nginx ignores these.
     | ssl_(session_(cache|timeout)|dhparam|prefer_server_ciphers|stapling_\w+|trusted_certificate|buffer_size)
     | real_ip_recursive | default_type | map | geo | split_clients | limit_(req|conn)_zone
+    | working_directory | debug_\w+ | ssl_(engine|certificate_cache|object_cache_inheritable)
+    | \w*send_lowat | \w+_socket_(rcv|snd)buf | (subrequest_output|scgi)_buffer_size | gunzip_buffers
+    | js_(import|path|var) | lua_(package_c?path|shared_dict) | perl_modules | (ancient|modern)_browser\w*
     | http | stream | server | location | upstream
     """,
     re.VERBOSE,
@@ -69,8 +72,15 @@ _HARMLESS: Final = {
     r"(proxy|grpc)_ssl_\w+": "see the upstream's tls",
     r"access_log": "Accord has its own log; see [access_log]",
     r"autoindex\w*|fancyindex\w*": "Accord lists no directories",
-    r"sub_filter\w*": "Accord does not edit response bodies",
-    r"limit_conn|limit_rate\w*": "this limit no longer applies; see the listener's limits",
+    r"subs?_filter\w*|ssi(_\w+)?|add_(before|after)_body|addition_types|pagespeed": (
+        "Accord does not edit response bodies"
+    ),
+    r"zstd\w*": "the compress plugin has its own rules; see its types",
+    r"otel_\w+|opentracing\w*|opentelemetry\w*": "see the trace plugin",
+    r"vhost_traffic_status_(zone|filter\w*|dump|histogram_buckets)|session_log\w*": "see the metrics",
+    r"dav_\w+|create_full_put_path|min_delete_depth": "Accord only reads files, so it has no WebDAV",
+    r"ssl_password_file": "Accord needs a key without a passphrase",
+    r"limit_conn|\w*limit_rate\w*|auth_delay": "this limit no longer applies; see the listener's limits",
     r"limit_(req|conn)_(status|log_level|dry_run)": "Accord refuses with 429",
     r"ssl_(ciphers|protocols|conf_command)": "Accord uses modern defaults; see tls_min and tls_ciphers",
     r"types": "files get their usual media types, unless you set types",
@@ -79,7 +89,9 @@ _HARMLESS: Final = {
     r"http3\w*": "HTTP/3 is experimental; see the listener's http3",
     r"charset\w*|\w+_charset|(absolute|port_in|server_name_in)_redirect|ignore_invalid_headers|merge_slashes"
     r"|max_ranges|if_modified_since|status_zone|valid_referers|uwsgi_\w+(?<!_pass)|brotli|gunzip|mirror\w*"
-    r"|proxy_(ignore_client_abort|force_ranges)|ssl_(client_certificate|verify_depth)|geoip_\w+|geoip2"
+    r"|(proxy|fastcgi)_(ignore_client_abort|force_ranges|store\w*)|(proxy|fastcgi|grpc)_bind|early_hints"
+    r"|ssl_(client_certificate|verify_depth|certificate_compression|key_log|ech_file)|geoip_\w+|geoip2\w*"
+    r"|userid\w*|proxy_pass_trailers|add_trailer_inherit|fastcgi_catch_stderr|error_log_tag"
     r"|etag|chunked_transfer_encoding|server_tokens|msie_refresh|client_body_in_file_only|http2_push\w*"
     r"|ssl_(session_ticket\w+|stapling|ecdh_curve|early_data)|[a-z]+_pass_header"
     r"|more_(set|clear)_headers|add_trailer|mp4\w*|flv": "Accord has no such setting",

@@ -31,6 +31,8 @@ def to_re2(directive: Directive, source: str, *, ignores_case: bool = False) -> 
     pattern = re.sub(r"\(\?<(?=\w)", "(?P<", source).replace(r"\/", "/") or "^"
     if "(?!" in pattern and pattern.endswith(").*$"):
         pattern = pattern[:-1]
+    if "(?!" in pattern and directive.name == "location":
+        pattern = "|".join(map(_simplified_if_dead, top_level_choices(pattern)))
     pattern = IGNORE_CASE + pattern if ignores_case else pattern
     try:
         compile_regex(pattern)
@@ -39,8 +41,20 @@ def to_re2(directive: Directive, source: str, *, ignores_case: bool = False) -> 
     return pattern
 
 
+def _simplified_if_dead(choice: str) -> str:
+    """Drop the lookaheads of a choice that matches no path, as in rules that were written for Apache."""
+    wider = _without_lookarounds(choice)
+    return choice if _may_begin_at(wider, "/", 0) or not choice.startswith("^") else wider
+
+
 def widen(directive: Directive, source: str) -> str:
     """Return an expression that matches at least what an untranslatable one does, in any letter case."""
+    with suppress(UntranslatableError):
+        return to_re2(directive, _without_lookarounds(source), ignores_case=True)
+    return "^/"
+
+
+def _without_lookarounds(source: str) -> str:
     kept: list[str] = []
     depth = 0  # Within a lookaround.
     for token in split_tokens(source):
@@ -49,9 +63,7 @@ def widen(directive: Directive, source: str) -> str:
             kept += [] if depth else ["(?:)"]  # A quantifier may follow.
         else:
             kept.append(token)
-    with suppress(UntranslatableError):
-        return to_re2(directive, "".join(kept), ignores_case=True)
-    return "^/"
+    return "".join(kept)
 
 
 def literal_start(pattern: str) -> str:
@@ -63,6 +75,21 @@ def literal_path(pattern: str) -> str:
     """Return the only path that an expression matches, or ""."""
     start = literal_start(pattern)
     return start if pattern == f"^{escape(start)}$" else ""
+
+
+def captures_whole_path(pattern: str) -> bool:
+    """Whether the first group of an expression is always the whole path."""
+    match [(str(operator), value) for operator, value in syntax_tree(pattern) or ()]:
+        case [("AT", _), ("SUBPATTERN", (1, *_)), ("AT", _)]:
+            return pattern.removeprefix(IGNORE_CASE).startswith("^") and pattern.endswith("$")
+        case _:
+            return False
+
+
+def group_starts_with_slash(pattern: str, number: int) -> bool:
+    """Whether a group of an expression always matches, and begins with a slash."""
+    groups = (value for operator, value in syntax_tree(pattern) or () if str(operator) == "SUBPATTERN")
+    return any(each[0] == number and _literal_head(each[3]).startswith("/") for each in groups)
 
 
 def may_single_out_pages(text: str) -> bool:
@@ -121,12 +148,20 @@ def confine(pattern: str, prefix: str) -> tuple[list[str], bool]:
 
 def has_top_level_choice(pattern: str) -> bool:
     """Whether an expression has a `|` outside all groups."""
+    return len(top_level_choices(pattern)) > 1
+
+
+def top_level_choices(pattern: str) -> list[str]:
+    """Split an expression at each `|` outside all groups."""
+    choices: list[list[str]] = [[]]
     depth = 0
     for token in split_tokens(pattern):
         depth += (token[0] == "(" and token[-1] != ")") - (token == ")")
         if token == "|" and not depth:
-            return True
-    return False
+            choices.append([])
+        else:
+            choices[-1].append(token)
+    return list(map("".join, choices))
 
 
 @lru_cache(maxsize=TREES_CACHED_MAX)

@@ -28,6 +28,7 @@ from lb.nginx_import.semantics.locations import (
 from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
 from lb.nginx_import.semantics.requests import RequestClass
 from lb.nginx_import.semantics.servers import written_names
+from lb.nginx_import.semantics.tidying import only_tidies_urls
 from lb.nginx_import.semantics.values import (
     Value,
     Variable,
@@ -176,7 +177,9 @@ class ServerRules:
         other.variables = other.variables.moved_to(PathSet(PathKind.EXACT, target))
         if directive.name in ("try_files", "error_page") and names_in(directive.args[-1:]).isdisjoint(_QUERY):
             other.variables.has_query = False
-        self._run(other, self.server)
+        # After a location's `rewrite`, nginx only chooses a location again.
+        if directive.name != "rewrite" or all(each.name != "location" for each in directive.scopes()):
+            self._run(other, self.server)
         if other.answer is None:
             self._enter(other, self._choose(other))
         return other
@@ -339,9 +342,13 @@ class ServerRules:
         try:
             return state.variables.holds(block, condition)
         except UntranslatableError:
-            if not self._decides_nothing(block, "add_header", "expires"):
+            if self._decides_nothing(block, "add_header", "expires"):
+                loss = "these headers are not added"
+            elif only_tidies_urls(block, condition):
+                loss = "these URLs are served instead of redirected to their shorter form"
+            else:
                 raise
-        self.report.lost(block, "Accord has no such condition, so these headers are not added")
+        self.report.lost(block, f"Accord has no such condition, so {loss}")
         self.report.handled.update(block.children)
         return False
 

@@ -12,6 +12,8 @@ _OWN_FILE: Final = re.compile(
     r"\$uri(/|\.html|/index\.(html?|php))?|\$\{uri\}(/|\.html)?|\$fastcgi_script_name"
 )
 _NEVER_EXISTS: Final = re.compile(r"|_|/dev/null|/?(non|not|does)(?>[\w-]*?exist)\w*", re.IGNORECASE)
+# With the query in its name, a file is never found, which those who write this rarely intend.
+_FILE_WITH_QUERY: Final = re.compile(r"\$uri(?:\$is_args)?\$(?:args|query_string)(/?)")
 _TARGET: Final = re.compile(r"([^?$]*)(.*)", re.DOTALL)
 _SAME_QUERY: Final = re.compile(r"(\?|\$is_args)\$(args|query_string)|")
 
@@ -25,6 +27,8 @@ class FileSearch(NamedTuple):
         has_index: It serves the index of a directory.
         fallback: The path or named location for all other requests, or "" if they are refused.
         is_redirect: The fallback passes the rules of its own location.
+        has_page_in_place: It serves a directory's `index.html` itself, instead of that page's location.
+        rewrite: The rule of a named location that leads to the fallback.
     """
 
     directive: Directive
@@ -32,6 +36,8 @@ class FileSearch(NamedTuple):
     has_index: bool = True
     fallback: str = ""
     is_redirect: bool = True
+    has_page_in_place: bool = False
+    rewrite: Directive | None = None
 
 
 def file_search(rules: ServerRules, state: Processing) -> FileSearch:
@@ -51,6 +57,9 @@ def _try_files(rules: ServerRules, state: Processing, directive: Directive) -> F
     rules.report.handled.add(directive)
     *candidates, last = directive.args
     candidates = [each for each in candidates if not _NEVER_EXISTS.fullmatch(each)]
+    if any(map(_FILE_WITH_QUERY.fullmatch, candidates)):
+        rules.report.changed(directive, "a file is served even if the request has a query")
+        candidates = [_FILE_WITH_QUERY.sub(r"$uri\1", each) for each in candidates]
     is_redirect = not last.startswith("=")
     if (
         not is_redirect
@@ -70,8 +79,15 @@ def _try_files(rules: ServerRules, state: Processing, directive: Directive) -> F
     if last.startswith("=") and last != "=404":
         rules.report.changed(directive, "a missing file gets 404")
     fallback = "" if last.startswith("=") else _target(rules, state, directive, last)
+    indexes = [each for each in candidates if "/" in each]
     return FileSearch(
-        directive, bool(candidates), any("/" in each for each in candidates), fallback, is_redirect
+        directive,
+        has_files=bool(candidates),
+        has_index=bool(indexes),
+        fallback=fallback,
+        is_redirect=is_redirect,
+        has_page_in_place=indexes[:1] == ["$uri/index.html"],
+        rewrite=_only_rewrite(state, named) if (named := rules.locations.named.get(last)) else None,
     )
 
 

@@ -9,6 +9,7 @@ from lb.nginx_import.semantics.locations import PASSES, PathKind
 from lb.nginx_import.semantics.processing import Processing
 from lb.nginx_import.semantics.report import UntranslatableError
 from lb.nginx_import.translation.combining import joined_guards, with_backend, with_checks
+from lb.nginx_import.translation.fallbacks import FileSearch
 from lb.nginx_import.translation.headers import cache_control, response_rules
 from lb.nginx_import.translation.plans import Plan, Planner
 
@@ -17,7 +18,7 @@ _SCRIPT: Final = "index.php"
 _ANY_INDEX_SCRIPT: Final = r"~/index\.php$"
 
 
-def with_index(planner: Planner, state: Processing, plan: Plan) -> Plan:
+def with_index(planner: Planner, state: Processing, plan: Plan, search: FileSearch) -> Plan:
     """Return a plan for files, with what it needs for the indexes of its directories."""
     report, paths = planner.rules.report, state.variables.paths
     directives = report.take(state.scope, "index")
@@ -32,6 +33,8 @@ def with_index(planner: Planner, state: Processing, plan: Plan) -> Plan:
         report.changed(directives[0], f"in a directory that has both, {_SCRIPT} wins over {_PAGE}")
     if _PAGE in names and paths.kind is PathKind.EXACT and not plan.scripts:
         plan = _with_page_rules(planner, state, plan)
+    if search.has_page_in_place:
+        return plan
     return (
         _with_page_headers(planner, state, plan)
         if _PAGE in names and plan.files and not state.jumps

@@ -4,10 +4,11 @@ import re
 from dataclasses import replace
 from typing import Final
 
+from lb.nginx_import.semantics.expressions import group_starts_with_slash
 from lb.nginx_import.semantics.locations import split_location
 from lb.nginx_import.semantics.processing import Processing, ServerRules
 from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
-from lb.nginx_import.semantics.values import Value, Variable, join, leading_text, literal
+from lb.nginx_import.semantics.values import Capture, Part, Value, Variable, join, leading_text, literal
 from lb.nginx_import.syntax.tree import Directive
 from lb.nginx_import.translation.backend_tls import backend_tls
 from lb.nginx_import.translation.drafts import PoolDraft, Table, without_empty
@@ -32,8 +33,7 @@ def translate_proxy(rules: ServerRules, state: Processing, directive: Directive,
     value = state.variables.value(directive.args[0])
     url = _URL.fullmatch(leading_text(value))
     rest = value[1:]
-    starts_with_path = not rest or rest[0] in (Variable("request_uri"), Variable("uri"))
-    if url is None or not (url[3] or starts_with_path):
+    if url is None or not (url[3] or not rest or _is_path(rest[0])):
         raise UntranslatableError(directive, "the backend depends on the request")
     if (url[3] or "").startswith("//") and not url[1]:  # The scheme has been taken for the host.
         reason = "the backend depends on the request" if rest else "nginx does not accept this URL"
@@ -68,6 +68,13 @@ def translate_proxy(rules: ServerRules, state: Processing, directive: Directive,
     )
     headers = HeaderRules(request_rules(state, report, setter))
     return replace(plan, backend=backend, rewrites=rewrites, headers=headers)
+
+
+def _is_path(part: Part) -> bool:
+    """Whether a value starts with a slash, so that a client cannot extend the backend's name with it."""
+    if isinstance(part, Capture):
+        return group_starts_with_slash(part.pattern, part.number)
+    return part in (Variable("request_uri"), Variable("uri"))
 
 
 def _pool(

@@ -33,7 +33,10 @@ def fixed_response(state: Processing, answer: Answer, report: ImportReport) -> P
 def _body(state: Processing, answer: Answer, report: ImportReport) -> str | None:
     text = literal(answer.text)
     if text is None and answer.status < 400:
-        return state.variables.text(answer.directive, answer.directive.args[-1])
+        parts = state.variables.known(answer.text)
+        if literal(parts) is None:
+            report.changed(answer.directive, "Accord's body is a fixed text, so its variables are empty")
+        return "".join(each for each in parts if isinstance(each, str)) or None
     if text is None:
         report.changed(answer.directive, "the response has no body, because it has a variable")
     return text if text and answer.status not in (204, 304) else None

@@ -5,6 +5,7 @@ import re
 from dataclasses import replace
 from typing import Final
 
+from lb.nginx_import.semantics.expressions import top_level_choices
 from lb.nginx_import.semantics.locations import PathKind, split_location
 from lb.nginx_import.semantics.processing import Processing, ServerRules
 from lb.nginx_import.semantics.report import UntranslatableError
@@ -78,9 +79,14 @@ def _checked_files(state: Processing, directive: Directive, mount: Directory | N
 
 def _matches_only_scripts(location: Directive) -> bool:
     modifier, text = split_location(location)
+    choices = top_level_choices(text) if modifier.startswith("~") else [text]
+    return modifier in ("=", "~", "~*") and all(map(_requires_php, choices))
+
+
+def _requires_php(text: str) -> bool:
     required = _OTHER_CHOICE.sub("", _SCRIPT_EXTENSIONS.sub(".php", text))
     is_optional = "|" in required or re.search(r"php\)*[?*{]", required) is not None
-    return modifier in ("=", "~", "~*") and ".php" in required and not is_optional
+    return ".php" in required and not is_optional
 
 
 def _script_filename(

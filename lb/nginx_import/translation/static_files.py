@@ -49,7 +49,7 @@ def translate_files(planner: Planner, state: Processing, plan: Plan) -> Plan:
         plan = _exposing_fallback(rules, search, plan)
     elif search.fallback and not search.is_redirect and search.fallback.endswith((".html", ".htm")):
         plan = replace(plan, fallback=within_mount(search, tuple(mount.rewrites)))
-    return with_index(planner, state, plan) if search.has_index else plan
+    return with_index(planner, state, plan, search) if search.has_index else plan
 
 
 def report_checks_of_missing_files(condition: Directive, report: ImportReport) -> None:
@@ -66,7 +66,8 @@ def _fallback(planner: Planner, state: Processing, plan: Plan) -> tuple[FileSear
     is_fallback_itself = state.is_internal and paths.kind is PathKind.EXACT and paths.text == search.fallback
     if not search.fallback or not search.is_redirect or is_fallback_itself:
         return search, None
-    return search, planner.plan(planner.rules.redirect_internally(state, search.directive, search.fallback))
+    other = planner.rules.redirect_internally(state, search.rewrite or search.directive, search.fallback)
+    return search, planner.plan(other)
 
 
 def _proxy_if_missing(planner: Planner, state: Processing, block: Directive, plan: Plan) -> Plan:

@@ -54,6 +54,8 @@ def redirect_plugin(answer: Answer, variables: Variables) -> Table:
     target = fill(answer.directive, answer.text, variables, _REDIRECT)
     if pattern in (_WHOLE_PATH, _WHOLE_PATH[:-1]) and target.count("\\") == target.count("/\\1"):
         pattern, target = answer.only_if, target.replace("/\\1", "{path}")
+    if expressions.captures_whole_path(pattern):
+        target = target.replace("\\1", "{path}")
     pattern, target = _with_leading_slash(pattern, target)
     if "{path}" in target and "?" not in target:
         target += "?"  # This confirms that the query is dropped.
@@ -125,7 +127,7 @@ def rewrite_plugin(
             raise UntranslatableError(directive, "this combination of variables has no translation")
         pattern = _WHOLE_PATH
     text = fill(directive, target, variables, _REWRITE)
-    pattern, text = _with_leading_slash(pattern or "^", text)
+    pattern, text = _with_leading_slash(pattern or "^", "/" + text if text.startswith("?") else text)
     text = text.removesuffix("?{query}") if "?" in text else text + "?"
     return {"use": "rewrite", "match": pattern, "to": text}
 
