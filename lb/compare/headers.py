@@ -14,8 +14,9 @@ _PROTECTIONS: Final = (
     "X-Robots-Tag",
 )
 _PERMISSIONS: Final = ("Access-Control-Allow-Credentials", "Access-Control-Allow-Origin")
+_OF_FILES: Final = "Accept-Ranges"  # It is not compared, but tells a static file from an application's page.
 _OTHERS: Final = ("Cache-Control", "Content-Disposition", "Content-Type", "Set-Cookie", "Vary")
-_NAMES: Final = {name.lower(): name for name in (*_PROTECTIONS, *_PERMISSIONS, *_OTHERS)}
+_NAMES: Final = {name.lower(): name for name in (*_PROTECTIONS, *_PERMISSIONS, *_OTHERS, _OF_FILES)}
 _COOKIE_FLAGS: Final = ("secure", "httponly", "samesite")
 _RESTRICTIONS: Final = frozenset({"no-cache", "no-store", "private"})
 _CACHEABLE: Final = re.compile(r"public|immutable|(?:max-age|s-maxage)=0*[1-9].*")
@@ -66,15 +67,16 @@ def of_redirect(headers: Headers, *, is_https: bool) -> Headers:
 def changed_names(old: Headers, new: Headers, *, is_error: bool) -> Iterator[str]:
     """Yield the names of the headers whose change matters."""
     before, after = dict(old), dict(new)
+    is_static_page = _OF_FILES in after and _use_of(after.get("Content-Type", "")) == "page"
     is_changed: object
-    for name in sorted(before | after):
+    for name in sorted((before | after).keys() - {_OF_FILES}):
         one, other = before.get(name, ""), after.get(name, "")
         if name == "Content-Type":
             is_changed = _use_of(one) != _use_of(other) and (_use_of(one) or _use_of(other) in _RUNS_SCRIPTS)
         elif name == "Cache-Control" and is_error:
             is_changed = other and not one
         elif name == "Cache-Control":
-            is_changed = _is_cached_differently(_items(one), _items(other), after.get("Content-Type", ""))
+            is_changed = _is_cached_differently(_items(one), _items(other), is_static_page=is_static_page)
         elif name == "Set-Cookie":
             is_changed = _has_lost_flags(one, other)
         elif name == "Vary":  # Only uncompressed responses are requested.
@@ -94,9 +96,9 @@ def _use_of(content_type: str) -> str:
     return next((use for use, types in _USES.items() if types.fullmatch(media_type)), "")
 
 
-def _is_cached_differently(old: set[str], new: set[str], content_type: str) -> bool:
-    if new == {"no-cache"} and _use_of(content_type) == "page":  # As Accord sends a fallback page.
-        return bool(old & {"no-store", "private"})
+def _is_cached_differently(old: set[str], new: set[str], *, is_static_page: bool) -> bool:
+    if new == {"no-cache"} and is_static_page:  # As Accord always sends a fallback page.
+        return "private" in old
     if "private" in new:  # As Accord marks a response that needs a login or an allowed address.
         old = {each for each in old if not each.startswith(("public", "s-maxage"))}
     return bool(old - new or new - old - _RESTRICTIONS)

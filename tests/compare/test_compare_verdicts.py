@@ -134,7 +134,12 @@ HTML = "Content-Type: text/html"
         (200, "Cache-Control: public, max-age=9", "Cache-Control: max-age=9, private", False),
         (200, "Cache-Control: max-age=9", "", True),
         (200, "", "Cache-Control: max-age=9", True),
-        (200, f"{HTML}|Cache-Control: max-age=9", f"{HTML}|Cache-Control: no-cache", False),
+        (
+            200,
+            f"{HTML}|Cache-Control: no-store",
+            f"{HTML}|Cache-Control: no-cache|Accept-Ranges: bytes",
+            False,
+        ),
         (200, f"{HTML}|Cache-Control: no-store", f"{HTML}|Cache-Control: no-cache", True),
         (404, "", "Cache-Control: max-age=9", True),
         (404, f"{HTML}|Cache-Control: max-age=9", "Cache-Control: no-store", False),
