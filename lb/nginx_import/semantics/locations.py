@@ -191,10 +191,13 @@ def _flatten(block: Directive, base: str, outer: list[Directive]) -> tuple[list[
     exact = [
         Location(PathSet(PathKind.EXACT, text), x) for modifier, text, x in by_modifier if modifier == "="
     ]
+    # If an exact location and a prefix have the same text, the exact one sends the redirect for either.
+    blocks = {text: each for text, (_, each) in prefixes.items()} | {x.paths.text: x.block for x in exact}
+    proxied = (text for modifier, text, x in by_modifier if modifier[:1] != "~" and x.find(*PASSES))
     exact += [
-        Location(PathSet(PathKind.EXACT, text[:-1]), each, adds_slash=True)
-        for text, (_, each) in prefixes.items()
-        if text.endswith("/") and text != "/" and text[:-1] not in prefixes and each.find(*PASSES)
+        Location(PathSet(PathKind.EXACT, text[:-1]), blocks[text], adds_slash=True)
+        for text in proxied
+        if text.endswith("/") and text[:-1].startswith(base) and text[:-1] not in prefixes
     ]
     return [*exact, *early, *_expressions(own, base)], late
 

@@ -90,6 +90,7 @@ class Processing:
         redirect_tables: The `return` directives that take their targets from a `map` of paths, with that map.
         if_missing: An `if` block that runs only if the requested file does not exist.
         has_left_location: A `break` has followed a rewrite, so nginx no longer trusts the location's prefix.
+        is_error_page: An `error_page` has led here, so nginx follows no second one.
         only_scripts: An expression for the scripts that may run, if a rewrite takes away all others.
     """
 
@@ -103,6 +104,7 @@ class Processing:
     changes: list[PathChange] = field(default_factory=list)
     if_missing: Directive | None = None
     has_left_location: bool = False
+    is_error_page: bool = False
     only_scripts: str = ""
     is_internal: bool = False
     needs_location: bool = False
@@ -168,6 +170,8 @@ class ServerRules:
             raise UntranslatableError(directive, "it redirects requests in a loop")
         other = Processing(state.variables.copy(), self.server, self.server, jumps=state.jumps + 1)
         other.is_internal, other.filters = True, state.filters
+        is_recursive = any(each.args == ("on",) for each in state.scope.inherited("recursive_error_pages"))
+        other.is_error_page = state.is_error_page or (directive.name == "error_page" and not is_recursive)
         if target.startswith("@"):
             if target not in self.locations.named:
                 raise UntranslatableError(directive, "the named location does not exist")
@@ -175,8 +179,7 @@ class ServerRules:
             self._enter(other, Location(state.variables.paths, self.locations.named[target]))
             return other
         other.variables = other.variables.moved_to(PathSet(PathKind.EXACT, target))
-        if directive.name in ("try_files", "error_page") and names_in(directive.args[-1:]).isdisjoint(_QUERY):
-            other.variables.has_query = False
+        other.variables.has_query &= keeps_query(directive)
         # After a location's `rewrite`, nginx only chooses a location again.
         if directive.name != "rewrite" or all(each.name != "location" for each in directive.scopes()):
             self._run(other, self.server)
@@ -278,7 +281,7 @@ class ServerRules:
         for page in state.scope.inherited("error_page") if not text and not state.jumps else ():
             if first in page.args and page.args[-2] == "=" and page.args[-1] in self.locations.named:
                 self.report.handled.add(page)
-                state.is_internal, state.jumps = True, 1
+                state.is_internal, state.is_error_page, state.jumps = True, True, 1
                 self._enter(state, Location(state.variables.paths, self.locations.named[page.args[-1]]))
                 state.needs_location = False
                 if directive.parent is self.server or directive.parent in self.server.find("if"):
@@ -423,6 +426,12 @@ class ServerRules:
             return _Flow.STOP
         state.redirects.append(answer._replace(only_if=pattern))
         return _Flow.CONTINUE
+
+
+def keeps_query(directive: Directive) -> bool:
+    """Whether the internal redirect of a directive passes on the query."""
+    drops_by_default = directive.name in ("try_files", "error_page")
+    return not drops_by_default or not names_in(directive.args[-1:]).isdisjoint(_QUERY)
 
 
 def _check_client_address(state: Processing) -> None:

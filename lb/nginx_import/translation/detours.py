@@ -20,6 +20,7 @@ from lb.nginx_import.translation.variants import Variant
 
 _PERMANENT: Final = (301, 308)
 _ORIGIN_OR_QUERY: Final = re.compile(r"^[^/]*//[^/\\]*|\?.*")
+_ERROR_PAGE: Final = re.compile(r"/[45][0-9][0-9x]\.html")
 _ONLY_GROUPS: Final = re.compile(r"/?(?:\\[0-9]/?)+")
 
 
@@ -64,8 +65,7 @@ def withholding_pages(
     Only a check at run time can tell whether such a page exists. Accord makes it for a route that controls
     access, so the route gets a filter that admits everyone.
     """
-    owners = around[:1] if paths.kind is PathKind.EXACT else around
-    if not any("files" in each.settings and _takes_over(paths, handling, each) for each in owners):
+    if not any("files" in x.settings and _takes_over(paths, handling, x) for x in around):
         return handling
     report.changed(source, "its ip_filter admits everyone, but withholds these pages at their other URLs")
     return replace(handling, guards=[*handling.guards, {"use": "ip_filter", "allow": list(EVERYONE)}])
@@ -85,7 +85,12 @@ def _takes_over(paths: PathSet, handling: Handling, around: Handling) -> bool:
         # A page that has moved for good is no secret, and old sites have hundreds of those.
         return (is_index or own["status"] not in _PERMANENT) and not _keeps_page(own, paths.start)
     has_other_files = handling.settings.get("files", around.settings["files"]) != around.settings["files"]
-    return has_other_files and not handling.rewrites and not around.rewrites and (is_index or not path)
+    is_error_page = _ERROR_PAGE.fullmatch(path) is not None  # It hides nothing.
+    return has_other_files and not (is_error_page or _changes_path(handling) or _changes_path(around))
+
+
+def _changes_path(handling: Handling) -> bool:
+    return any(each.keys() - {"use", "host", "redirects"} for each in handling.rewrites)
 
 
 def _keeps_page(redirect: Table, start: str) -> bool:

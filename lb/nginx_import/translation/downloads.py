@@ -41,7 +41,13 @@ def with_downloads(planner: Planner, origin: Origin, routes: list[RouteDraft]) -
         except UntranslatableError as error:
             planner.rules.report.lost(block, f"X-Accel-Redirect cannot lead here: {error.reason}")
     replaced = {each.route.source for each in downloads}
-    kept = (each for each in routes if each.source not in replaced or each.methods or each.tests)
+    kept = [each for each in routes if each.source not in replaced or each.methods or each.tests]
+    # The internal route matches whole segments, but `location /a` also refuses `/ab`.
+    kept += [
+        replace(each, path=each.path + "[^/]")
+        for each in routes
+        if each not in kept and each.path == f"~^{expressions.escape(each.source.args[-1].rstrip('/'))}"
+    ]
     return [*(_naming(planner.rules, each, downloads) for each in kept), *(each.route for each in downloads)]
 
 
@@ -81,6 +87,11 @@ def _download(planner: Planner, origin: Origin, block: Directive, routes: list[R
         raise UntranslatableError(block, "another location serves the same directory")
     if block.find("alias") and any(each and files.startswith(f"{each}/") for each in public):
         rules.report.changed(block, "other locations no longer serve the files in its directory")
+    for other in rules.locations.ranked if modifier != "^~" else ():
+        if other.paths.kind is PathKind.EXPRESSION and expressions.may_match_below(
+            other.paths.text, directory
+        ):
+            rules.report.changed(other.block, "below an internal location, its requests get 404")
     optional = {"cache_control": plan.files.cache_control, "types": plan.files.types}
     handling = Handling({"files": files, "internal": True, **without_empty(optional)})
     return _Download(RouteDraft(directory, handling, block), plan)

@@ -4,6 +4,7 @@ import re
 from typing import Final, NamedTuple
 
 from lb.nginx_import.semantics import expressions
+from lb.nginx_import.semantics.locations import PathKind
 from lb.nginx_import.semantics.processing import Processing, ServerRules
 from lb.nginx_import.semantics.report import UntranslatableError
 from lb.nginx_import.syntax.tree import Directive
@@ -44,12 +45,19 @@ def file_search(rules: ServerRules, state: Processing) -> FileSearch:
     """Interpret `try_files`, or what people write instead of it. Raises UntranslatableError."""
     tries = state.scope.first("try_files")  # Unlike other settings, it is never inherited.
     search = _try_files(rules, state, tries) if tries else FileSearch(state.location)
+    paths = state.variables.paths
+    if paths.kind is PathKind.EXACT and paths.text.endswith("/") and not search.has_index:
+        search = search._replace(has_files=False)  # Accord would serve the directory's index.
     if state.if_missing is not None:
         return _if_missing(rules, state, state.if_missing)
-    for page in state.scope.inherited("error_page") if not search.fallback else ():
+    ends_with_404 = not search.fallback and (
+        tries is None or tries.args[-1][:1] != "=" or "=404" in tries.args
+    )
+    for page in state.scope.inherited("error_page") if ends_with_404 and not state.is_error_page else ():
         if "404" in page.args and page.args[-2] in ("=", "=200") and page.args[-1].startswith(("/", "@")):
             rules.report.handled.add(page)
-            return search._replace(directive=page, fallback=_target(rules, state, page, page.args[-1]))
+            fallback = _target(rules, state, page, page.args[-1])
+            return search._replace(directive=page, fallback=fallback, is_redirect=True)
     return search
 
 

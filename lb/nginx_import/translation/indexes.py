@@ -10,6 +10,7 @@ from lb.nginx_import.semantics.processing import Processing
 from lb.nginx_import.semantics.report import UntranslatableError
 from lb.nginx_import.translation.combining import joined_guards, with_backend, with_checks
 from lb.nginx_import.translation.fallbacks import FileSearch
+from lb.nginx_import.translation.header_rules import Statuses
 from lb.nginx_import.translation.headers import cache_control, response_rules
 from lb.nginx_import.translation.plans import Plan, Planner
 
@@ -31,7 +32,7 @@ def with_index(planner: Planner, state: Processing, plan: Plan, search: FileSear
         plan = _with_index_scripts(planner, state, plan)
     if plan.scripts and _SCRIPT in names and _PAGE in names[: names.index(_SCRIPT)]:
         report.changed(directives[0], f"in a directory that has both, {_SCRIPT} wins over {_PAGE}")
-    if _PAGE in names and paths.kind is PathKind.EXACT and not plan.scripts:
+    if paths.kind is PathKind.EXACT and not plan.scripts:
         plan = _with_page_rules(planner, state, plan)
     if search.has_page_in_place:
         return plan
@@ -77,6 +78,8 @@ def _with_page_headers(planner: Planner, state: Processing, plan: Plan) -> Plan:
         if plan.files is None or plan.backend or state.changes or not (is_directory or can_split):
             report.changed(page.location, "the request for a directory gets its page without these headers")
         elif is_directory:
+            if plan.guards and any(x.statuses is Statuses.ALL for x in set(own[0]) ^ set(headers.response)):
+                report.changed(state.location, "its errors get the headers of its index page")
             return replace(plan, headers=headers, files=plan.files._replace(cache_control=caching))
         else:
             raise DependsOnPathError(page.location, pattern)

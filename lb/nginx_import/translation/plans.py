@@ -49,6 +49,7 @@ class Backend(NamedTuple):
         scripts: The scripts, if the upstream uses FastCGI.
         host: The Host header, if the upstream's `host_header` cannot express it.
         corrects_redirects: The backend's own address must not remain in a redirect.
+        gets_request_uri: It gets the client's own path and query, whatever has replaced them.
         user_header: The header for the name that the client has given to `basic_auth`.
     """
 
@@ -57,6 +58,7 @@ class Backend(NamedTuple):
     scripts: Scripts | None = None
     host: str = ""
     corrects_redirects: bool = False
+    gets_request_uri: bool = False
     user_header: str = ""
 
 

@@ -20,6 +20,7 @@ from lb.nginx_import.translation.pools import report_resolver, translate_pool
 from lb.nginx_import.translation.templates import replace_prefix, rewrite_plugin
 
 _URL: Final = re.compile(r"(?:(https?|grpcs?)://)?(unix:[^:]+|[^/?@]+?):?([/?].*)?", re.IGNORECASE)
+_OWN_PATH: Final = "the backend's redirects keep its own path"
 _CLIENT_HOST: Final = re.compile(r"\$(http_)?host(:[0-9]+|:\$(server|proxy)_port)?")
 _USUAL_REDIRECTS: Final = (("default",), ("http://", "$scheme://"), ("http://", "https://"))
 _UNCHANGED: Final[tuple[Value, ...]] = (
@@ -57,13 +58,16 @@ def translate_proxy(rules: ServerRules, state: Processing, directive: Directive,
         # nginx leaves the path of a redirect that a backend builds from the client's host as it is.
         is_reversed = "match" not in plugin and bool(host or state.scope.inherited("proxy_redirect"))
         if corrects_redirects and not is_reversed:
-            report.changed(directive, "the backend's redirects keep its own path")
+            report.changed(directive, _OWN_PATH)
         rewrites += (plugin | without_empty({"redirects": corrects_redirects and is_reversed}),)
+    elif uri and state.has_left_location and corrects_redirects:
+        report.changed(directive, _OWN_PATH)
     backend, setter = forwarding.backend(pool), f"{forwarding.module}_set_header"
     backend = backend._replace(
         limits=backend.limits | without_empty({"upgrade": upgrade_protocols(state, report)}),
         host=host if is_keyword else "",
         corrects_redirects=corrects_redirects,
+        gets_request_uri=uri == _UNCHANGED[0],
         user_header=user_header(state, setter),
     )
     headers = HeaderRules(request_rules(state, report, setter))

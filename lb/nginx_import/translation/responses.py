@@ -1,8 +1,8 @@
 """Translates `return`, and the refusals that nginx gives without it."""
 
 from lb.nginx_import.semantics.processing import REDIRECT_STATUSES, Answer, Processing
-from lb.nginx_import.semantics.report import ImportReport
-from lb.nginx_import.semantics.values import literal, split_query
+from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
+from lb.nginx_import.semantics.values import Variable, literal, split_query
 from lb.nginx_import.translation.header_rules import HeaderRules, ResponseHeader, Statuses
 from lb.nginx_import.translation.headers import response_rules, with_expiry
 from lb.nginx_import.translation.media_types import type_of_fixed_body
@@ -23,6 +23,9 @@ def fixed_response(state: Processing, answer: Answer, report: ImportReport) -> P
         if body is not None and (media_type := type_of_fixed_body(state, report)):
             headers = _with_type(headers, media_type, answer.status)
         return Plan(FixedResponse(answer.status, body=body), headers=headers, rule=answer.directive)
+    has_other_query = any(split_query(each.target)[1] != (Variable("args"),) for each in state.changes)
+    if has_other_query and Variable("args") in answer.text:
+        raise UntranslatableError(answer.directive, "a redirect with a rewritten query has no translation")
     # For a target with variables, the plugin answers all requests, but a route needs a destination.
     location = text.removesuffix("?") if text else literal(split_query(answer.text)[0]) or "/"
     redirects = (redirect_plugin(answer, state.variables),) if text is None else ()

@@ -60,7 +60,9 @@ def _without_detours(section: _Section, directories: list[_Section], report: Imp
     variants = with_any_letter_case(section.variants, section.source, report)
     if section.paths.kind is PathKind.PREFIX or not expressions.may_single_out_pages(section.paths.text):
         return section._replace(variants=variants)
-    around = [x.variants[0].handling for x in directories if section.paths.is_within(x.paths) is not False]
+    owners = [each for each in directories if section.paths.is_within(each.paths) is not False]
+    owners = owners[:1] if section.paths.kind is PathKind.EXACT else owners
+    around = [variant.handling for each in owners for variant in each.variants]
     return section._replace(
         variants=[
             each._replace(

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from lb.nginx_import.semantics.locations import PathKind
-from lb.nginx_import.semantics.processing import Answer, Processing, ServerRules
+from lb.nginx_import.semantics.processing import Answer, Processing, ServerRules, keeps_query
 from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
 from lb.nginx_import.syntax.tree import Directive
 from lb.nginx_import.translation.combining import joined_guards, with_fallback, within_mount
@@ -14,7 +14,7 @@ from lb.nginx_import.translation.indexes import with_index
 from lb.nginx_import.translation.media_types import report_type_of_files, types_of_files
 from lb.nginx_import.translation.plans import Files, Plan, Planner
 from lb.nginx_import.translation.responses import fixed_response
-from lb.nginx_import.translation.templates import rewrite_plugin
+from lb.nginx_import.translation.templates import keeping_query, rewrite_plugin
 
 
 def translate_files(planner: Planner, state: Processing, plan: Plan) -> Plan:
@@ -27,7 +27,7 @@ def translate_files(planner: Planner, state: Processing, plan: Plan) -> Plan:
     if state.if_missing and other and any(each not in other.guards for each in plan.guards):
         report_checks_of_missing_files(state.if_missing, report)
     if mount is None or not search.has_files:
-        if search.is_redirect or mount is None:
+        if search.is_redirect or not search.fallback or mount is None:
             return _without_files(rules, state, search, plan, other)
         page = rewrite_plugin(search.directive, (search.fallback,), state.variables, 0)
         plan, search = replace(plan, rewrites=(page,)), FileSearch(search.directive, has_index=False)
@@ -93,7 +93,12 @@ def _without_files(
     if plan.scripts and not plan.rewrites:
         plan = replace(plan, files=None, fallback=plan.fallback or search.fallback)
         return _exposing_fallback(rules, search, plan)
-    jump = rewrite_plugin(search.directive, (search.fallback,), state.variables, 0)
+    if plan.backend and not plan.scripts and search.directive.name == "error_page":
+        raise UntranslatableError(search.directive, "nginx turns these requests into GET for the backend")
+    if plan.backend and plan.backend.gets_request_uri:
+        return plan
+    target = keeping_query((search.fallback,)) if keeps_query(search.directive) else (search.fallback,)
+    jump = rewrite_plugin(search.directive, target, state.variables, 0)
     return replace(plan, rewrites=(jump, *plan.rewrites))
 
 

@@ -62,7 +62,8 @@ class Evidence:
         return [
             each
             for block in blocks
-            for each in block.children
+            for child in block.children
+            for each in (child, *(child.children if child.name == "limit_except" else ()))
             if each in blocks or each.name not in ("server", "location")
         ]
 
@@ -87,7 +88,8 @@ class Evidence:
     @property
     def is_refused_by_rule(self) -> bool:
         """Whether a rule of nginx has refused the request."""
-        return self.old.is_refusal and self._meets_rule(self.entered)
+        is_denied = "forbidden by rule" in self.trace.errors  # An error page can have another status.
+        return is_denied or (self.old.is_refusal and self._meets_rule(self.entered))
 
     @property
     def lacks_file(self) -> bool:

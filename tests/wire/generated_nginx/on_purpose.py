@@ -71,8 +71,10 @@ def _directory_without_slash(evidence: Evidence, aspect: str) -> bool:
     if (evidence.lacks_file or old.is_refusal) and _is_slash_redirect(evidence, new.status, new.location):
         return True
     # A prefix route for files also takes the path without its final slash.
-    prefixes = (each.args[-1] for each in evidence.server.walk() if each.name == "location")
-    is_taken = evidence.path + "/" in prefixes and not evidence.at(evidence.path + "/").old.forwarded
+    static = (x for x in evidence.server.walk() if x.name == "location" and not x.find("proxy_pass"))
+    is_taken = any(each.args[-1] == evidence.path + "/" for each in static)
+    if is_taken and new.is_served and not old.is_refusal:
+        return _serves_as_at(evidence, evidence.path + "/missing")
     return is_taken and (new.is_refusal or _is_slash_redirect(evidence, new.status, new.location))
 
 
@@ -81,9 +83,11 @@ def _is_slash_redirect(evidence: Evidence, status: int, location: str) -> bool:
     return status == 301 and location.partition("?")[0].endswith(tuple(f"/{x}/" for x in last_segments))
 
 
-@_excuse("A protected path in other letter case")
-def _wider_protection(evidence: Evidence, _: str) -> bool:
+@_excuse("A protected path in other letter case", f"{RESPONSE}|header .*")
+def _wider_protection(evidence: Evidence, aspect: str) -> bool:
     path = evidence.path
+    if aspect != RESPONSE and (path == path.lower() or aspect == "header cache-control"):
+        return False
     if evidence.new.reason == AMBIGUOUS_SPELLING:
         return True
     spellings = {path.lower(), path.lower().rstrip("/"), path.lower() + "/", path.rpartition(".")[0]}
@@ -166,21 +170,39 @@ def _post_for_error_page(evidence: Evidence, _: str) -> bool:
 def _fallback_is_revalidated(evidence: Evidence, aspect: str) -> bool:
     old, new = evidence.differences()[aspect]
     kept = [each for each in old if not each.startswith("max-age")]
-    lookups = (each for each in evidence.passed if each.name in ("try_files", "error_page", "rewrite"))
+    lookups = (
+        each
+        for each in (*evidence.passed, *evidence.server.walk())
+        if each.name in ("try_files", "error_page", "rewrite")
+    )
     is_fallback = any(evidence.trace.uri in each.args for each in lookups)
     return is_fallback and not evidence.new.forwarded and set(new) == {"no-cache", *kept}
 
 
-@_excuse("A response after a login", "header cache-control")
+@_excuse("A response after a login or `allow`", "header cache-control")
 def _private_response(evidence: Evidence, aspect: str) -> bool:
     has_login = any(each.args != ("off",) for each in evidence.passed if each.name == "auth_basic")
-    return has_login and "private" in evidence.differences()[aspect][1]
+    has_list = any(each.name == "allow" for each in evidence.passed)
+    return (has_login or has_list) and "private" in evidence.differences()[aspect][1]
 
 
 @_excuse("A refusal after `if`, or a redirect from a `map`", "header .*")
 def _headers_of_conditional_response(evidence: Evidence, _: str) -> bool:
     if evidence.old.is_refusal and evidence.new.is_refusal:
         return any(each.name == "if" for each in evidence.entered)
+    return _is_mapped(evidence)
+
+
+@_excuse("A row of such a `map` in a refused location")
+def _refusal_precedes_map(evidence: Evidence, _: str) -> bool:
+    is_exact = any(x.args == ("=", evidence.path) for x in evidence.server.walk())
+    neighbour = "/other/".join(evidence.path.rsplit("/", 1))  # No row matches it, but the location does.
+    return (
+        _is_mapped(evidence) and evidence.new.is_refusal and (is_exact or _is_protected(evidence, neighbour))
+    )
+
+
+def _is_mapped(evidence: Evidence) -> bool:
     return any(each.name == "return" and each.args[-1] == "$moved" for each in evidence.entered)
 
 
@@ -205,9 +227,25 @@ def _normalised_condition(evidence: Evidence, _: str) -> bool:
     return evidence.at(evidence.path, evidence.request.method).trace.lines != evidence.trace.lines
 
 
-@_excuse("`$host` in a header", "(backend )?header .*")
+@_excuse("`$host` in a header", "(backend )?header .*|location")
 def _host_with_port(evidence: Evidence, aspect: str) -> bool:
-    return evidence.differences()[aspect] == (evidence.request.host, evidence.request.authority)
+    request, (old, new) = evidence.request, evidence.differences()[aspect]
+    if aspect != "location":
+        return (old, new) == (request.host, request.authority)
+    forwarded = evidence.old.forwarded  # The backend builds its redirect from that header.
+    has_bare_host = forwarded is not None and forwarded.headers["host"] == request.host
+    return has_bare_host and new == old.replace(request.host, request.authority)
+
+
+@_excuse("A redirect to the backend's own address", "location")
+def _corrected_redirect(evidence: Evidence, _: str) -> bool:
+    forwarded, request = evidence.old.forwarded, evidence.request
+    if forwarded is None or forwarded.headers["host"] not in (forwarded.backend, "pool"):
+        return False
+    origin = f"{request.scheme}://{request.authority}/"
+    return evidence.old.location.startswith(
+        f"http://{forwarded.headers['host']}/"
+    ) and evidence.new.location.startswith(origin)
 
 
 @_excuse("An error of the proxy itself", "header cache-control")
@@ -243,9 +281,16 @@ def _post_for_file(evidence: Evidence, _: str) -> bool:
     if not evidence.lacks_file or evidence.old.status != 405:
         return False
     missing = evidence.at(evidence.path + ".missing", "POST")
-    if missing.before_fallback[1:2] != evidence.before_fallback[1:2]:  # The location is only for this file.
+    own, other = ({x for x in each.before_fallback if x.name == "location"} for each in (evidence, missing))
+    if own != other:  # The location is only for this file.
         return evidence.new.forwarded is not None
     return missing.old.kind == evidence.new.kind
+
+
+@_excuse("although an `if` that holds makes nginx skip it")
+def _skipped_try_files(evidence: Evidence, _: str) -> bool:
+    conditions = (each for each in evidence.before_fallback if each.name == "if")
+    return evidence.lacks_file and any(each.parent.find("try_files") for each in conditions)
 
 
 @_excuse("may withhold that file")

@@ -59,6 +59,15 @@ def _missing_file_is_refused(evidence: Evidence, aspect: str, _: Directive) -> b
     return aspect == RESPONSE and evidence.lacks_file and evidence.new.is_refusal
 
 
+def _is_below_internal(evidence: Evidence, _: str, __: Directive) -> bool:
+    prefixes = tuple(each.args[-1] for each in evidence.server.walk() if each.find("internal"))
+    return evidence.new.status == 404 and evidence.path.startswith(prefixes)
+
+
+def _caching_of_redirect(evidence: Evidence, aspect: str, _: Directive) -> bool:
+    return aspect == "header cache-control" and bool(evidence.old.location)
+
+
 def _other_index(evidence: Evidence, _: str, __: Directive) -> bool:
     return evidence.lacks_file and (evidence.path.endswith("/") or evidence.trace.uri.endswith("/"))
 
@@ -73,6 +82,10 @@ _ANNOUNCED: dict[str, Test] = {
     "so the header is not sent": _own_header,
     "Accord sets this header itself": _own_header,
     "these headers are not added": _header_of_block,
+    "its files get the headers of the backend's location": _header_of_block,
+    "its errors get the headers of its index page": _header_of_block,
+    "below an internal location, its requests get 404": _is_below_internal,
+    "expires: unused": _caching_of_redirect,
     "get the headers of both locations": _any_header,
     "the headers of the fallback page's location too": _any_header,
     "the fallback page gets the headers of this location too": _header_of_fallback,

@@ -11,6 +11,7 @@ pytestmark = pytest.mark.needs("nginx")
 
 APP = f"proxy_pass http://{BACKENDS[0]}"
 LOGIN = "auth_basic Staff; auth_basic_user_file /srv/users;"
+NAMED = f"location @app {{ {APP}; }}"
 CASES = {
     "the index of an exact location is refused": ("location / { deny all; } location = / { }", "/", SAME),
     "the index of an exact location needs a login": (
@@ -70,6 +71,53 @@ CASES = {
         f"location / {{ proxy_set_header Host $host; proxy_set_header X-Reply 302; {APP}/inner/; }}",
         "/",
         SAME,
+    ),
+    "an exact location adds its final slash too": (f"location = /api/ {{ {APP}; }}", "/api", SAME),
+    "a page from another directory is not served without its extension": (
+        "location = /app/page.html { root /srv/other; }",
+        "/app/page",
+        SAME,
+    ),
+    "an error page does not lead to a second one": (
+        f"error_page 404 = @app; location /app/ {{ error_page 404 =200 /app/a.html; }} {NAMED}",
+        "/app/8",
+        SAME,
+    ),
+    "an error page after try_files passes its own location": (
+        f"location / {{ try_files $uri =404; error_page 404 = @app; }} location @app {{ {APP}; }}",
+        "/7",
+        SAME,
+    ),
+    "a directory without $uri/ has no index": ("location = /app/ { try_files $uri =404; }", "/app/", SAME),
+    "an internal prefix refuses longer names": (
+        f"location / {{ {APP}; }} location /app {{ internal; alias /srv/other; }}",
+        "/apps",
+        SAME,
+    ),
+    "a fallback can send the client's URI": (
+        f"location / {{ try_files _ /api/7; }} location /api/ {{ {APP}$request_uri; }}",
+        "/8?a=1",
+        SAME,
+    ),
+    "a fallback can keep the query": (
+        f"location / {{ try_files _ /api/7?$args; }} location /api/ {{ {APP}; }}",
+        "/8?a=1",
+        SAME,
+    ),
+    "try_files with another status skips the page for 404": (
+        f"error_page 404 = @app; location / {{ try_files $uri =403; }} {NAMED}",
+        "/7",
+        "on purpose: A refusal",
+    ),
+    "another index does not waive the rule for index.html": (
+        "location / { deny all; } location = /app/ { index page.html; }",
+        "/app/",
+        SAME,
+    ),
+    "a redirect does not lose a rewritten query": (
+        "rewrite ^/7$ /a.txt?id=7 last; location = /a.txt { rewrite ^ /docs/ redirect; }",
+        "/7",
+        CLOSED,
     ),
     "the error page for an internal location is listed": (
         f"error_page 404 = @app; location /app/ {{ internal; }} location @app {{ {APP}; }}",
