@@ -74,6 +74,8 @@ def withholding_pages(
 def _takes_over(paths: PathSet, handling: Handling, around: Handling) -> bool:
     path = paths.text if paths.kind is PathKind.EXACT else literal_path(paths.text.removeprefix(IGNORE_CASE))
     is_index = "index" in paths.text.lower()
+    if any(each["use"] == "header_filter" and each not in around.plugins for each in handling.plugins):
+        return True  # That plugin alone withholds no file.
     if "respond" in handling.settings:
         paths = PathSet(PathKind.EXACT, path) if path else paths
         matching = [
@@ -86,7 +88,7 @@ def _takes_over(paths: PathSet, handling: Handling, around: Handling) -> bool:
         return (is_index or own["status"] not in _PERMANENT) and not _keeps_page(own, paths.start)
     has_other_files = handling.settings.get("files", around.settings["files"]) != around.settings["files"]
     is_error_page = _ERROR_PAGE.fullmatch(path) is not None  # It hides nothing.
-    return has_other_files and not (is_error_page or _changes_path(handling) or _changes_path(around))
+    return has_other_files and not (is_error_page or _changes_path(handling))
 
 
 def _changes_path(handling: Handling) -> bool:

@@ -119,6 +119,16 @@ CASES = {
         "/7",
         CLOSED,
     ),
+    "an index from another directory is not served through an alias": (
+        "location = /api/index.html { } location /api/ { alias /srv/other/docs/; }",
+        "/api/",
+        SAME,
+    ),
+    "a location's rule for a header covers its index pages": (
+        "location ~ html$ { if ($http_x_key = '') { return 403; } return 301 https://b.test$request_uri; }",
+        "/docs/",
+        "on purpose: A refusal",
+    ),
     "the error page for an internal location is listed": (
         f"error_page 404 = @app; location /app/ {{ internal; }} location @app {{ {APP}; }}",
         "/app/7",
