@@ -206,7 +206,7 @@ frontend api
 frontend rpc
   bind 127.0.0.1:{ports.rpc} {tls}
   use_backend feed if {{ path_beg /push.Feed/ }}
-  default_backend rpc
+  default_backend grpc
 backend app
   server a 127.0.0.1:{setup.backend_port} pool-purge-delay 900s
 backend compressed
@@ -214,7 +214,7 @@ backend compressed
   server a 127.0.0.1:{setup.backend_port} pool-purge-delay 900s
 backend push
   server a 127.0.0.1:{setup.stream_port}
-backend rpc
+backend grpc
   server a 127.0.0.1:{setup.grpc_port} proto h2 pool-purge-delay 900s
 backend feed
   server a 127.0.0.1:{setup.stream_port} proto h2
