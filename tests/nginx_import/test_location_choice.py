@@ -170,3 +170,26 @@ def test_a_route_with_request_headers_of_its_own_keeps_the_response_headers_of_t
     route = site["route"]["x"]
     assert "skip" not in route
     assert {"use": "headers", "request": {"set": {"X-Prefix": "/x"}}} in as_list(route["plugins"])
+
+
+DUMPS = 'if ($uri ~* "[.]sql$") { return 403; }'
+
+
+@pytest.mark.parametrize(
+    ("rules", "deny"),
+    [
+        (DUMPS, "~(?i)[.]sql$"),
+        (f"{DUMPS} if ($uri = /secret) {{ return 403; }}", ["=/secret", "~(?i)[.]sql$"]),
+        (f"{DUMPS} location = /a.sql {{ {APP} }}", "~(?i)[.]sql$"),
+        (DUMPS.replace("403", "404"), None),
+        (DUMPS.replace("403", "403 private"), None),
+        (f'if ($uri ~ "^/public/") {{ return 204; }} {DUMPS}', None),
+        (f"{DUMPS.replace('~*', '~')} location = /a.SQL {{ {APP} }}", None),
+        (f'if ($uri ~ "^/old/") {{ return 403; }} location /old/x {{ {APP} }}', None),
+    ],
+)
+def test_a_server_refuses_paths_with_deny_unless_they_have_exceptions(rules, deny):
+    site, result = site_of(f"{rules} location / {{ {APP} }} location /media/ {{ }}")
+    refusals = [x for x in site["route"].values() if x.get("respond", {}).get("status") in (403, 404)]
+    assert (site.get("deny"), bool(refusals)) == (deny, deny is None)
+    assert not result.closes_routes

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from lb.config.sections.schema import Config
 from lb.config.source.findings import Fix
 from lb.errors import ExitCode, OperatorError
+from lb.nginx_import.output.deny_lists import with_deny_lists
 from lb.nginx_import.output.layout import Block, lay_out
 from lb.nginx_import.output.loading import Objection, can_append_header, load_draft
 from lb.nginx_import.output.site_defaults import with_site_defaults
@@ -43,9 +44,11 @@ def settle(draft: ConfigDraft, directory: str) -> SettledDraft:
         for start in range(0, len(sites), SITES_PER_BATCH):
             _settle_sites(draft, set(sites[start : start + SITES_PER_BATCH]), directory)
     settled = _settle_sites(draft, set(draft.sites), directory)
-    shorter = with_site_defaults(settled.blocks)
-    config = None if shorter is settled.blocks else load_draft(shorter, directory).config
-    return settled if config is None else SettledDraft(shorter, config)
+    for shorten in (with_deny_lists, with_site_defaults):
+        shorter = shorten(settled.blocks)
+        config = None if shorter is settled.blocks else load_draft(shorter, directory).config
+        settled = settled if config is None else SettledDraft(shorter, config)
+    return settled
 
 
 def _settle_sites(draft: ConfigDraft, sites: set[SiteDraft], directory: str) -> SettledDraft:
