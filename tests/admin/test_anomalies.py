@@ -100,6 +100,16 @@ def test_outliers_are_found_in_worker_counters(admin_api: AdminHarness) -> None:
     ]
 
 
+def test_directories_of_static_files_are_not_compared(admin_api: AdminHarness) -> None:
+    meters, recent = admin_api.instance.meters, RecentStats(admin_api.instance)
+    recent.take_sample(admin_api.instance.read_counters())
+    for directory, code in (("/srv/shop", "2xx"), ("/srv/scanned", "4xx")):
+        labels = {"upstream": "", "backend": directory, "code": code}
+        meters.view[meters.counter("lb_backend_requests_total", **labels)] += 50
+
+    assert recent.stats(admin_api.instance.read_counters()).problem_backends() == {}
+
+
 def test_lb_top_shows_outliers() -> None:
     overview = dashboard_fixture.overview()
     [row] = [each for each in overview["upstreams"][1]["backends"] if each["anomalies"]]

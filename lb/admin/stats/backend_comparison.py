@@ -153,7 +153,8 @@ def read_traffic(figures: Figures) -> Traffic:
         traffic[upstream][key].durations = durations
     for (upstream, key), count in figures.totals.sum_by("lb_backend_requests_in_flight", *labels).items():
         traffic[upstream][key].in_flight = int(count)
-    return {upstream: dict(backends) for upstream, backends in traffic.items()}
+    # The directories of static files have no upstream. They serve different URLs, so they are no pool.
+    return {upstream: dict(backends) for upstream, backends in traffic.items() if upstream}
 
 
 def split_into_pools(
