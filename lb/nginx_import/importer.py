@@ -39,6 +39,9 @@ def _require_servers(config: NginxConfig) -> None:
     blocks = [config.http, *config.root.find("stream")]
     if any(each.find("server") for each in blocks):
         return
+    if not config.root.children:
+        problem = "the input has no directives; if it comes from nginx -T, run that as root, with a capital T"
+        raise NginxSyntaxError(config.root.file, 0, problem)
     if missing := config.http.first("include"):
         raise NginxSyntaxError(
             missing.file, missing.line, "this file is missing; import the output of nginx -T"

@@ -4,6 +4,7 @@ import tracemalloc
 
 import pytest
 
+from lb.nginx_import.importer import import_config
 from lb.nginx_import.syntax.parser import load_config, parse_config
 from lb.nginx_import.syntax.tree import NginxSyntaxError
 
@@ -115,6 +116,17 @@ DUMP = "# configuration file /n/nginx.conf:\nhttp { include a; }\n\n# configurat
 )
 def test_a_dump_is_read_as_people_save_it(text):
     assert [each.place for each in parse_config(text, "dump.txt").http.children] == ["a:1"]
+
+
+@pytest.mark.parametrize("end", ["root@web1:~# ", "[ann@web1 ~]$ exit\nlogout\n", "deny al"])
+def test_text_after_a_dump_is_named_as_the_cause(end):
+    with pytest.raises(NginxSyntaxError, match="the dump ends with text that is no directive"):
+        parse_config(DUMP + end, "dump.txt")
+
+
+def test_the_empty_output_of_a_failed_dump_is_named_as_the_cause():
+    with pytest.raises(NginxSyntaxError, match="run that as root"):
+        import_config(parse_config("", "stdin"))
 
 
 def test_a_dump_without_its_first_heading_is_refused():

@@ -56,6 +56,11 @@ _ARGUMENT_COUNTS: Final = {
 }
 # As an argument, such a word shows that the line above lacks its semicolon, and that a rule would be lost.
 _RULES: Final = frozenset({"deny", "allow", "auth_basic", "auth_request", "internal"})
+_NO_END: Final = 'this directive has no end; add ";"'
+_TEXT_AFTER_DUMP: Final = (
+    "the dump ends with text that is no directive, such as a prompt;"
+    " delete that text, or run nginx -T again if the dump is cut off"
+)
 
 
 def load_config(path: str) -> NginxConfig:
@@ -122,7 +127,8 @@ class _Parser:
                 if directive.is_block:
                     blocks.append(directive)
         if words:
-            raise NginxSyntaxError(file, words[-1].line, 'this directive has no end; add ";"')
+            ends_dump = len(blocks) == 1 and self.sources.ends_dump(paths[-1])
+            raise NginxSyntaxError(file, words[-1].line, _TEXT_AFTER_DUMP if ends_dump else _NO_END)
         if len(blocks) > 1:
             raise NginxSyntaxError(file, blocks[-1].line, 'this block is never closed; add "}"')
 

@@ -26,6 +26,9 @@ class Sources(Protocol):
     def read(self, path: str) -> str:
         """Return the text of a file that `matching` has named."""
 
+    def ends_dump(self, path: str) -> bool:
+        """Whether this is the last file of a dump, which includes any text that follows the dump."""
+
 
 class DiskSources:
     """The files of this machine."""
@@ -41,6 +44,9 @@ class DiskSources:
         if os.path.exists(path) and not os.path.isfile(path) and path != os.devnull:
             raise NginxSyntaxError(path, 0, "this is not a regular file; include only config files")
         return read_file(path)
+
+    def ends_dump(self, path: str) -> bool:
+        return False
 
 
 class DumpSources:
@@ -61,6 +67,9 @@ class DumpSources:
 
     def read(self, path: str) -> str:
         return self.files[path]
+
+    def ends_dump(self, path: str) -> bool:
+        return path == next(reversed(self.files))
 
 
 def is_dump(text: str, name: str) -> bool:
