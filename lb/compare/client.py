@@ -60,10 +60,12 @@ class ProxyClient:
         # Requests hold no secret, and a trial may lack its real certificates. See `certificate_problem`.
         self._unverified = client_context(verify=False)
 
-    def require_reachable(self) -> None:
-        """Raise UnreachableProxyError unless the address accepts a connection."""
+    def find_address(self) -> tuple[str, int]:
+        """Return the IP address and the port that accept a connection. Raises UnreachableProxyError."""
         try:
-            self._connect().close()
+            with self._connect() as sock:
+                host, port, *_ = sock.getpeername()
+                return host, port
         except OSError as error:
             raise UnreachableProxyError(
                 f"cannot connect to {self.origin}, so nothing was compared: {error.strerror or error}",

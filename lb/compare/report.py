@@ -26,6 +26,7 @@ HEADINGS: Final = {
     Kind.HEADER: "Other headers",
     Kind.UNTESTED: "Not compared, because both proxies failed",
     Kind.STRAY: "Sent to another name's server before, refused now, which does no harm",
+    Kind.FALLBACK: "Missing file got the fallback page before, 404 now, which does no harm",
     Kind.REFUSAL: "Refused in another way, which does no harm",
 }
 
@@ -63,7 +64,7 @@ def to_finding(difference: Difference) -> Finding:
     return Finding(kind, request, side(old), side(new), ", ".join(names))
 
 
-def coverage_problem(reached: Set[Request], pages: Set[Request]) -> str:
+def coverage_problem(reached: Set[Request], pages: Set[Request], *, has_reached_new: bool) -> str:
     """
     Return why a comparison proves too little, or "".
 
@@ -72,7 +73,9 @@ def coverage_problem(reached: Set[Request], pages: Set[Request]) -> str:
     served = len(reached & pages)
     if pages and served < SERVED_ENOUGH and served <= len(pages) * SERVED_SHARE_MIN:
         return f"the old proxy served {served} of the {len(pages)} listed or logged URLs"
-    return "" if reached else "the old proxy served none of the requests"
+    if not reached:
+        return "the old proxy served none of the requests"
+    return "" if has_reached_new else "the new proxy served none of the requests"
 
 
 class Report(NamedTuple):

@@ -70,5 +70,5 @@ def _parse_cell(cells: Sequence[str], column: int, line: int) -> Request:
     try:
         return make_request(start[1].upper() if start and start[1] else "GET", url)
     except ValueError as error:
-        hint = "write one path or URL on each line; for an access log, use --log"
+        hint = "correct or delete the line; for an access log, use --log"
         raise UrlListError(line, f"this is not a URL: {error}", hint) from None

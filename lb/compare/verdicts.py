@@ -42,10 +42,11 @@ class Kind(StrEnum):
     HEADER = "header"
     UNTESTED = "untested"
     STRAY = "stray"
+    FALLBACK = "fallback"
     REFUSAL = "refusal"
 
 
-HARMLESS: Final = frozenset({Kind.STRAY, Kind.REFUSAL})  # A correct move has these too.
+HARMLESS: Final = frozenset({Kind.STRAY, Kind.FALLBACK, Kind.REFUSAL})  # A correct move has these too.
 
 
 class Purpose(Enum):
@@ -74,6 +75,7 @@ class Judge:
 
     def __init__(self, ask_both: AskBoth, trial: Trial) -> None:
         self.reached: set[Request] = set()  # The old proxy served or redirected these, or asked for a login.
+        self.has_reached_new = False  # Whether the new proxy did so for any request.
         self._ask_both, self._trial = ask_both, trial
 
     def compare(self, request: Request, purpose: Purpose = Purpose.UNKNOWN) -> Difference | None:
@@ -85,8 +87,9 @@ class Judge:
             before, after = self._answers(request)
             old.append(before)
             new.append(after)
-            if before.is_served or before.is_redirect or before.status == 401:
+            if _has_reached_site(before):
                 self.reached.add(request)
+            self.has_reached_new |= _has_reached_site(after)
             if before.status == after.status and all(each.status in UNTESTED for each in (*old, *new)):
                 return Difference(Kind.UNTESTED, request, before, after)
             if _unexpected(old, new) is None and any(_agree(one, other) for one in old for other in new):
@@ -99,6 +102,8 @@ class Judge:
         may_be_directory = kind in (Kind.OPENED, Kind.REFUSAL) and not has_refusing_rule
         if purpose is Purpose.STRAY and _has_lost_nothing(request, old[0], answer):
             kind = Kind.STRAY
+        elif kind is Kind.BROKEN and self._is_fallback_only_for_pages(request, old[0], answer):
+            kind = Kind.FALLBACK
         elif may_be_directory and self._is_unlisted_directory(request, old[0], answer):
             kind = Kind.REFUSAL
         elif kind is Kind.REFUSAL and answer.status == 404 and not answer.is_denied:
@@ -118,6 +123,13 @@ class Judge:
         is_fallback = within.is_served and request.method == "GET" and within.body == new.body
         return within.status != 403 and (new.is_refusal or is_fallback)
 
+    def _is_fallback_only_for_pages(self, request: Request, old: ProxyAnswer, new: ProxyAnswer) -> bool:
+        """Whether the new proxy still sends the old response to a browser that opens the URL."""
+        if new.status != 404 or request.method != "GET" or request.headers:
+            return False
+        _, page = self._answers(request._replace(headers=(("accept", "text/html"),)))
+        return (page.status, page.body) == (old.status, old.body)
+
     def _is_only_missing_now(self, request: Request) -> bool:
         """Whether only the old proxy's 404 differs from its 404 for a URL that has no rule."""
         control = Request(request.method, request.host, "/" + MISSING_NAME)
@@ -128,6 +140,10 @@ class Judge:
         """Return each proxy's status and body, without the path that an error page may quote."""
         path = request.path[1:].encode()
         return [(each.status, each.body.replace(path, b"")) for each in self._ask_both(request)]
+
+
+def _has_reached_site(answer: ProxyAnswer) -> bool:
+    return answer.is_served or answer.is_redirect or answer.status == 401
 
 
 def _has_lost_nothing(request: Request, old: ProxyAnswer, new: ProxyAnswer) -> bool:

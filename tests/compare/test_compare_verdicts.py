@@ -108,6 +108,21 @@ def test_name_without_a_server_on_the_port_may_lose_the_first_one(old, new, kind
     assert Judge(lambda _: (old, new), TRIAL).compare(REQUEST, Purpose.STRAY).kind == kind
 
 
+@pytest.mark.parametrize(
+    ("method", "old", "for_browsers", "kind"),
+    [
+        ("GET", PAGE, PAGE, Kind.FALLBACK),
+        ("GET", PAGE, MISSING, Kind.BROKEN),
+        ("GET", answer("a file that exists"), PAGE, Kind.BROKEN),
+        ("HEAD", answer(200), answer(200), Kind.BROKEN),
+    ],
+)
+def test_only_a_missing_file_may_lose_the_fallback_page(method, old, for_browsers, kind):
+    judge = Judge(lambda request: (old, for_browsers if request.headers else MISSING), TRIAL)
+
+    assert judge.compare(Request(method, "shop.example", "/a.png")).kind == kind
+
+
 HTML = "Content-Type: text/html"
 
 
@@ -175,7 +190,9 @@ def test_headers_that_protect_or_cache(status, old, new, differs):
     ],
 )
 def test_old_proxy_must_serve_more_than_almost_nothing(served, pages, samples_served, is_too_little):
-    assert bool(coverage_problem(set(range(-samples_served, served)), set(range(pages)))) == is_too_little
+    problem = coverage_problem(set(range(-samples_served, served)), set(range(pages)), has_reached_new=True)
+
+    assert bool(problem) == is_too_little
 
 
 @pytest.mark.parametrize(("new_title", "kind"), [("cart", None), ("blog", Kind.CONTENT)])

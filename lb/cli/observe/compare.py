@@ -20,7 +20,7 @@ from lb.compare.report import Finding, Report, Side, coverage_problem, to_findin
 from lb.compare.requests import Request, parse_host
 from lb.errors import AccordError, ExitCode, UsageError
 from lb.net.tls import client_context
-from lb.support.host_port import split_host_port
+from lb.support.host_port import join_host_port, split_host_port
 
 PROGRESS_INTERVAL_S: Final = 10.0  # Between the lines of progress, if stderr is not a terminal.
 ORIGIN = ParsedType("url", parse_origin)
@@ -74,15 +74,13 @@ def compare(old: Origin, new: Origin, rate: int, ca: str | None, **words: Any) -
 
     Give at least one of --nginx, --log and --urls; FILE can be - for standard input. The requests reach your
     applications, where a logged GET can have an effect, such as unsubscribing. The exit status is 1 if
-    anything differs, other than the status of a refusal, or if the old proxy serves almost nothing.
+    a difference can do harm, or if the proxies serve too little to compare.
 
     \b
     Examples:
       lb compare http://127.0.0.1 http://127.0.0.1:8080 --nginx /etc/nginx/nginx.conf --urls pages.csv
       lb compare https://127.0.0.1 https://127.0.0.1:8443 --log access.log --host shop.example.com
     """
-    if old == new:
-        raise UsageError("OLD_URL and NEW_URL are the same", "start Accord on other ports for the comparison")
     sources = _read_sources(old, words)
     verifying = _verifying_context(ca)
     comparison = _Comparison(ProxyClient(old, rate, verifying), ProxyClient(new, rate, verifying), sources)
@@ -107,7 +105,7 @@ def _print_report(report: Report) -> None:
     summary += ", and none does harm" if report.findings and not report.has_failed else ""
     print_result(report.to_dict(), print_groups, summary)
     if report.problem:
-        hint = "check OLD_URL and --host, and give real URLs with --log or --urls"
+        hint = "check --host and that proxy's scheme and port, and give real URLs with --log or --urls"
         print_error(AccordError(f"{report.problem}, so the comparison proves too little", hint))
 
 
@@ -151,8 +149,11 @@ class _Comparison:
 
     def run(self) -> None:
         """Compare the certificates and the requests."""
-        self._old.require_reachable()
-        self._new.require_reachable()
+        if (address := self._old.find_address()) == self._new.find_address():
+            raise UsageError(
+                f"OLD_URL and NEW_URL both lead to {join_host_port(*address)}",
+                "start Accord on other ports for the comparison, and put its port into NEW_URL",
+            )
         requests = list(self._sources.requests)
         echo_err(f"comparing {format_count(len(requests), 'request')}")
         self._compare_certificates()
@@ -163,7 +164,8 @@ class _Comparison:
 
     def report(self) -> Report:
         """Return what has been found so far."""
-        problem = coverage_problem(self._judge.reached, self._sources.pages & self._compared)
+        judge, pages = self._judge, self._sources.pages & self._compared
+        problem = coverage_problem(judge.reached, pages, has_reached_new=judge.has_reached_new)
         return Report(
             self._old.origin.scheme, len(self._compared), problem, self.findings, self._sources.rules
         )

@@ -149,7 +149,8 @@ def _read_lines(path: str) -> Iterator[str]:
             is_start = True
             for number, part in enumerate(iter(partial(file.readline, LINE_LENGTH_MAX), "")):
                 if not number and ("\0" in part or part.startswith("\x1f")):
-                    raise UsageError(f"{path}: {NOT_UTF8}", "if it is compressed, use `zcat FILE |` and -")
+                    hint = "export a spreadsheet as CSV; for a compressed file, use `zcat FILE |` and -"
+                    raise UsageError(f"{path}: {NOT_UTF8}", hint)
                 if is_start:
                     yield part
                 is_start = part.endswith("\n")

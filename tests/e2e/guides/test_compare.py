@@ -144,6 +144,19 @@ def test_logs_and_lists_repeat_only_safe_requests(pair: Pair, tmp_path: Path) ->
     assert lb(ours, *pair.http[:-1], closed, *sources).status == ExitCode.UNREACHABLE
 
 
+def test_wrong_address_of_the_new_proxy_is_named(pair: Pair, tmp_path: Path) -> None:
+    *command, old, new = pair.http
+    source = ("--nginx", str(tmp_path / "nginx.conf"))
+
+    itself = lb(pair.accord, *command, old, old.replace("127.0.0.1", "localhost"), *source)
+    with_tls = lb(pair.accord, *command, old, new.replace("http:", "https:"), *source)
+
+    assert itself.status == ExitCode.USAGE
+    assert "both lead to 127.0.0.1:" in itself.err
+    assert with_tls.status == ExitCode.FAILURE
+    assert "the new proxy served none" in with_tls.err
+
+
 SITE = r"""
 daemon off; master_process off; pid TOP/pid; error_log stderr;
 events {}
