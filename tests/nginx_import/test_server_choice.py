@@ -181,3 +181,15 @@ def test_a_name_with_a_leading_dot_is_ignored_as_a_whole_in_a_conflict(names, bo
     text = "".join(server("80", each, f"return 200 {index};") for index, each in enumerate(names))
     config, _ = imported(text + server("80 default_server", "_", "return 200 default;"))
     assert [body_for(config, each, "0.0.0.0:80") for each in ("a.example", "x.a.example")] == bodies
+
+
+@pytest.mark.parametrize("listen", ["80", "443 ssl"])
+@pytest.mark.parametrize("names", [["x.*"], ["x.*", "~^y"]])
+@pytest.mark.parametrize("other", ["", server("8080", "a.example", "return 200 a;")])
+def test_a_port_whose_names_are_all_patterns_gets_a_closed_site(listen, names, other):
+    config, result = imported("".join(server(listen, x, f"location / {{ {APP} }}") for x in names) + other)
+    assert site_for(config, "x.example", f"0.0.0.0:{listen.split()[0]}")["respond"]["status"] == 503
+    assert [each.directive.name for each in result.remarks if each.severity is Severity.CLOSED] == [
+        "server_name"
+    ] * len(names)
+    assert not other or body_for(config, "a.example", "0.0.0.0:8080") == "a"

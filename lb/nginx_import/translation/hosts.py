@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from lb.http.routes.host_patterns import patterns_that_cover
-from lb.nginx_import.semantics.report import ImportReport
+from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
 from lb.nginx_import.semantics.servers import host_names, hosts_by_name, is_name_pattern
 from lb.nginx_import.syntax.tree import Directive
 from lb.nginx_import.translation.drafts import ListenerDraft, RouteDraft
@@ -27,13 +27,19 @@ class VirtualHost(NamedTuple):
 
 
 class PortNames:
-    """The servers of one port, by their names. `own` has `*` if the port gets a catch-all site."""
+    """
+    The servers of one port, by their names.
+
+    Attributes:
+        own: The server of each name. It has `*` if the port gets a catch-all site.
+        pattern: Why Accord cannot match all of the names, or None if it can.
+    """
 
     def __init__(self, port: Port, report: ImportReport) -> None:
         self.own: dict[str, Directive] = {}
+        self.pattern: UntranslatableError | None = None
         self._port = port
         self._taken: set[str] = set()
-        self._has_patterns = False
         for server in port.servers:
             self._add(server, report)
         for host in host_names(port.default):  # Even the names that nginx ignores reach its default server.
@@ -41,7 +47,7 @@ class PortNames:
                 self.own[host] = port.default
         if port.default_server is None and any("." in each for each in host_names(port.default)):
             report.changed(port.default, "nginx also sends other host names here, but Accord gives them 404")
-        elif not self._has_patterns:  # Otherwise the names that match a pattern would reach this server.
+        elif self.pattern is None:  # Otherwise the names that match a pattern would reach this server.
             self.own["*"] = port.default
         # A condition that singles out a name needs a site for it.
         for host, server in list(self.own.items()):
@@ -60,8 +66,8 @@ class PortNames:
             self._taken.add(hosts[0])
         for directive in report.take(server, "server_name"):
             if any(map(is_name_pattern, directive.args)):
-                self._has_patterns = True
-                reason = "Accord has no such patterns, so these names get 404; list each name"
+                reason = "Accord has no such patterns, so these names are refused; list each name"
+                self.pattern = self.pattern or UntranslatableError(directive, reason)
                 report.closed(directive, reason)
 
     def _owner(self, name: str) -> Directive | None:
@@ -70,7 +76,7 @@ class PortNames:
     def server_for(self, name: str) -> Directive | None:
         """Return the server for a name that this or another port has, or None if it is to get 404."""
         server = self._owner(name)
-        if server is None and name != "*" and not self._has_patterns and _only_redirects(self._port.default):
+        if server is None and name != "*" and self.pattern is None and _only_redirects(self._port.default):
             server = self._port.default
         if server is None or name in self.own or "ssl" not in self._port.flags:
             return server

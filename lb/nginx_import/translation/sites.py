@@ -36,6 +36,9 @@ def translate_config(config: NginxConfig, without_prefixes: Collection[Directive
     for port, names in ports:
         listener, clients = translate_listener(port, context.report)
         listeners.append(listener)
+        if names.pattern and not names.own:  # A listener needs a site, and a config needs a listener.
+            closed = RouteDraft("/", closed_handling(names.pattern), port.default)
+            hosts.append(VirtualHost("*", listener, port.default, [closed]))
         for host in names.own | all_names:
             if server := names.server_for(host):
                 origin = Origin(host, "https" if listener.has_tls else "http", port.listen.port, clients)
