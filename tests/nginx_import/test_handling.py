@@ -207,6 +207,30 @@ def test_variables_of_scripts(parameter, environment, is_listed):
     assert bool(imported.reasons("fastcgi_param")) == is_listed
 
 
+@pytest.mark.parametrize("name", ["DOCUMENT_URI", "SCRIPT_NAME"])
+def test_the_path_of_the_fallback_is_not_given_to_the_index_scripts_of_its_route(name):
+    imported = Imported(f"""index index.php; location / {{ try_files $uri $uri/ /index.php; }}
+        location ~ \\.php$ {{ fastcgi_param {name} $document_uri; {PHP} }}""")
+    assert "env" not in imported.site["fastcgi"]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "is_listed"),
+    [(r"\.(css|jpe?g)$", False), (r"\.js$", False), (r"\.js", True), (r"^/assets|\.js$", True)],
+)
+def test_an_index_page_is_listed_only_for_an_expression_that_can_match_a_directory(pattern, is_listed):
+    imported = Imported(f"location / {{ }} location ~* {pattern} {{ expires max; }}")
+    assert ("without these headers" in imported.reasons("location")) == is_listed
+
+
+@pytest.mark.parametrize(
+    ("rule", "skip"), [("deny all;", None), ("return 302 http://a.example/;", "rewrite")]
+)
+def test_a_fixed_response_skips_the_correction_of_redirects_only_if_it_is_a_redirect(rule, skip):
+    [route] = proxied(f"location = /a {{ {rule} }}").routes.values()
+    assert route.get("skip") == skip
+
+
 @pytest.mark.parametrize(
     ("login", "header"), [(LOGIN, ["X-User"]), ("auth_basic off;", [])], ids=["checked", "unchecked"]
 )

@@ -265,7 +265,11 @@ def _is_idle(plugin: Table, handling: Handling) -> bool:
     """Whether a plugin of the site makes no difference to a route that lacks it."""
     if plugin["use"] == "header_filter":
         return handling.closed_by is not None
-    return plugin["use"] == "compress" and "respond" in handling.settings
+    if "respond" not in handling.settings:
+        return False
+    if plugin == _REDIRECT_CORRECTION:
+        return "location" not in handling.settings["respond"] and not handling.plugins
+    return bool(plugin["use"] == "compress")
 
 
 def _for_responses(headers: Table) -> Table:

@@ -18,6 +18,7 @@ _PARSER: Final = import_module("re._parser")  # The standard library has no publ
 _LOOKAROUNDS: Final = ("(?=", "(?!", "(?<=", "(?<!")
 _ANY_REST: Final = re.compile(r"(?<!\\)(?:\.\*|\((?:\?P<\w+>)?\.\*\))\$?\Z")
 _ANY_PATH: Final = re.compile(r"\^?(?:\.\+|\(\.\+\)|\(/\.\*\))\$?")
+_FINAL_EXTENSION: Final = re.compile(r"\\\.(?:[\w?]+|\((?:\?:)?[\w?|]+\))\$\Z")
 _LEADING_WILDCARD: Final = re.compile(r"\^?(\(?)(/?)\.[*+]\??")
 
 
@@ -95,6 +96,11 @@ def group_starts_with_slash(pattern: str, number: int) -> bool:
 def may_single_out_pages(text: str) -> bool:
     """Whether a path or an expression may be for HTML files, without their directories or bare names."""
     return re.search(r"htm|index(?!\\?\.php)", text, re.IGNORECASE) is not None
+
+
+def requires_extension(pattern: str) -> bool:
+    """Whether an expression is known to match only paths that end in a file's extension."""
+    return all(map(_FINAL_EXTENSION.search, top_level_choices(pattern)))
 
 
 def matches_all_below(pattern: str, start: str) -> bool:

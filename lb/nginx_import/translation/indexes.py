@@ -24,7 +24,8 @@ def with_index(planner: Planner, state: Processing, plan: Plan, search: FileSear
     report, paths = planner.rules.report, state.variables.paths
     directives = report.take(state.scope, "index")
     names = [name for each in directives for name in each.args] or [_PAGE]
-    if paths.matches("/$") is False:
+    is_for_files = paths.kind is PathKind.EXPRESSION and expressions.requires_extension(paths.text)
+    if is_for_files or paths.matches("/$") is False:
         return plan
     if any(name not in (_PAGE, _SCRIPT) for name in names):
         report.changed(directives[0], f"Accord uses only {_PAGE} and {_SCRIPT}")

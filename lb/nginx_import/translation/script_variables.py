@@ -12,14 +12,14 @@ from lb.nginx_import.translation.headers import OWN_REQUEST_HEADERS
 # Accord sets these variables itself. The values are nginx's usual ways to get the same result.
 _OWN_VARIABLES: Final = {
     "SCRIPT_FILENAME": r".*",  # It decides which scripts run, so it has its own translation.
-    "SCRIPT_NAME": r"\$(fastcgi_script_name|uri)",
+    "SCRIPT_NAME": r"\$(fastcgi_script_name|(document_)?uri)",
     "QUERY_STRING": r"\$args",
     "REQUEST_METHOD": r"\$request_method",
     "REQUEST_URI": r"\$request_uri",
     "REQUEST_SCHEME": r"\$scheme",
     "CONTENT_TYPE": r"\$(http_)?content_type",
     "CONTENT_LENGTH": r"\$(http_)?content_length",
-    "DOCUMENT_URI": r"\$uri",
+    "DOCUMENT_URI": r"\$(document_)?uri",
     "DOCUMENT_ROOT": r"\$(document|realpath)_root",
     "PATH_INFO": r"\$fastcgi_path_info",
     "PATH_TRANSLATED": r"\$(document|realpath)_root\$fastcgi_(path_info|script_name)",
