@@ -458,6 +458,18 @@ def test_changes_are_listed_and_can_be_undone(view: View, fake: SampleAdmin) -> 
     assert view.errors == []
 
 
+def test_list_leaves_a_lost_quorum_to_the_banner(view: View, fake: SampleAdmin) -> None:
+    own = ("no-quorum", "lb-1", "not part of a quorum"), ("disk-full", "lb-1", "the disk is full")
+    overview = with_group(state="no-quorum", quorum=False) | {"problems": dashboard_fixture.problems(*own)}
+    fake.respond("GET /v1/overview", overview)
+
+    view.open()
+
+    view.expect_text("#trouble", "No quorum")
+    view.expect_text("#alarms", "the disk is full")
+    expect(view.tab.locator("#alarms li")).to_have_count(1)
+
+
 @pytest.mark.parametrize(
     ("more", "message"),
     [

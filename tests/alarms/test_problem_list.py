@@ -171,11 +171,17 @@ def test_status_of_the_previous_release_shows_its_problems(admin_api: AdminHarne
     report(admin_api, monkeypatch, upgrade={"state": "failed", "error": "no module", "at": 1})
     status = admin_api.get("/v1/status").plain | {"member_problems": ["b: its disk is full"]}
     del status["problems"]
+    status["alarms"].append(status["alarms"][0] | {"alarm": "requests-failed", "text": "1 request failed"})
+    status["traffic"]["failures"] = "3 requests failed"
     with fake_admin() as fake:
         fake.respond("GET /v1/status", status)
         fake.respond("GET /v1/upstreams", {"upstreams": []})
         result = run("status", LB_ADMIN=fake.address)
 
     assert result.exit_code == 1
-    assert "the last upgrade failed: no module" in result.stdout
-    assert "b: its disk is full" in result.stdout
+    assert result.stdout.splitlines()[-4:] == [
+        "alarm      upgrade-failed (critical): the last upgrade failed: no module",
+        "  fix the cause or reinstall the running version, and then run `lb upgrade` again",
+        "problem    b: its disk is full",
+        "problem    3 requests failed",
+    ]

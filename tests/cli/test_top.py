@@ -56,6 +56,14 @@ def test_i_selects_each_instance_in_turn(screen: TopViewState) -> None:
     assert selected == ["lb-1", "lb-2", "lb-3", "*"]
 
 
+def test_header_reports_a_lost_quorum_once(screen: TopViewState) -> None:
+    assert screen.overview
+    screen.overview["cluster"]["quorum"] = False
+    screen.overview["problems"] = dashboard_fixture.problems(("no-quorum", "lb-1", "not part of a quorum"))
+
+    assert sum("quorum" in line.text for line in screen.header_lines(200)) == 1
+
+
 def test_header_names_a_missing_member_and_a_slowdown(screen: TopViewState) -> None:
     assert screen.overview
     screen.overview["coverage"] |= {"instances": ["lb-1", "lb-2"], "unresponsive": {"lb-3": "not responding"}}

@@ -105,7 +105,10 @@ function line(problem) {
   return make("li", "", link, make("span", "faint", since ? ` (${severity}, since ${time(since)})` : ""));
 }
 
-export function drawAlarms({ problems }) {
+export function drawAlarms(overview) {
+  // Every view has a banner about this instance's lost quorum.
+  const hasBanner = ({ kind, instances }) => kind === "no-quorum" && instances.join() === overview.name;
+  const problems = overview.problems.filter((each) => !hasBanner(each));
   isExpanded &&= problems.length > LINES_MAX;
   const shown = isExpanded ? problems : problems.slice(0, LINES_MAX);
   const hiddenCount = problems.length - shown.length;
@@ -114,7 +117,7 @@ export function drawAlarms({ problems }) {
   drawn = content;
   const expand = button(`and ${hiddenCount} more`, "link", () => {
     isExpanded = true;
-    drawAlarms({ problems });
+    drawAlarms(overview);
   });
   byId("alarms").hidden = !shown.length;
   byId("alarms").replaceChildren(...shown.map(line), ...(hiddenCount ? [make("li", "", expand)] : []));

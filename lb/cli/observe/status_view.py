@@ -12,7 +12,7 @@ from lb.cli.toolkit.formats import (
 )
 from lb.cli.toolkit.output import colourize_state, echo, format_count
 from lb.support.duration import format_ms, format_short_duration
-from lb.telemetry.alarm_kinds import ALARMS
+from lb.telemetry.alarm_kinds import ALARMS, UPGRADE_ADVICE
 
 SUBJECTS_LISTED_MAX = 3  # Maximum number of subjects listed for one kind of problem.
 BACKENDS_LISTED_MAX = 10  # Maximum number of problem backends listed; the rest are counted.
@@ -81,15 +81,21 @@ def _print_problems(data: api.Status, upstreams: list[api.Upstream]) -> None:
 def _print_problems_of_previous_release(data: api.Status) -> None:
     """After a failed upgrade, the installed `lb` must still show the problems of the running instance."""
     traffic = data["traffic"]
+    # The traffic has the problems of requests too, but for all selected instances.
+    alarms = [each for each in data["alarms"] if not each["alarm"].startswith("requests-")]
+    for each in alarms:
+        echo(f"alarm      {each['alarm']} ({each['severity']}): {each['text']}")
+        if each["alarm"] == "upgrade-failed":
+            echo(f"  {UPGRADE_ADVICE}")
     texts = (
-        *(each["text"] for each in data["alarms"]),
         *data["member_problems"],
-        data["cluster"]["detail"],
+        data["cluster"]["detail"] if data["cluster"]["quorum"] else "",  # Otherwise an alarm has it.
         *traffic["slowdowns"],
         traffic["failures"],
     )
     for text in filter(None, dict.fromkeys(texts)):
-        echo(f"problem    {text}")
+        if all(text != each["text"] for each in alarms):
+            echo(f"problem    {text}")
 
 
 def _format_age(start: float) -> str:

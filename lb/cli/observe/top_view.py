@@ -51,6 +51,8 @@ class Column[Row](NamedTuple):
     is_traffic: bool = False
 
 
+# The prefixes of this instance's problems that the table and the first line already describe.
+SHOWN_ELSEWHERE: Final = "backend-", "upstream-", "no-quorum"
 COLUMNS: Final[Sequence[Column[api.BackendRow]]] = (
     Column("STATE", "<8", 0, format_backend_state),
     Column(
@@ -309,11 +311,11 @@ class _TableLayout[Row]:
 
 
 def _problem_lines(overview: api.Overview) -> Iterator[Line]:
-    """The screen is small, so leave the backends to the table, and show one problem of each kind."""
+    """The screen is small, so show one problem of each kind."""
     lines: dict[tuple[str, ...], Line] = {}
     for each in overview["problems"]:
         kind, instances = each["kind"], each["instances"]
-        if kind.startswith(("backend-", "upstream-")) and instances in ([], [overview["name"]]):
+        if kind.startswith(SHOWN_ELSEWHERE) and instances in ([], [overview["name"]]):
             continue
         is_own_alarm = overview["name"] in instances and each["severity"] != "info"
         key = kind, *(each["subjects"] if kind == "requests-queued" else instances)
