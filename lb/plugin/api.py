@@ -598,8 +598,8 @@ class Plugin[C]:
     """
     Config: ClassVar[type | None] = None
     """
-    A dataclass that declares the plugin's settings. To reject invalid settings, raise ValueError in its
-    `__post_init__` method.
+    A dataclass that declares the plugin's settings. To reject invalid settings, raise `SettingError` or
+    another ValueError in its `__post_init__` method.
     """
 
     config: C

@@ -15,7 +15,6 @@ pytestmark = pytest.mark.pure_only("checks the files of the checkout")
 NAMED_PLUGINS: dict[str, str] = {
     "lb/traits/rules.py ip_filter": "its lists decide whether a route is public",
     "lb/traits/rules.py redirect": "it decides whether a request reaches its route's destination",
-    "lb/http/access/file_guards.py redirect": "a redirected path does not reach its file",
     "lb/http/rewriting.py rewrite": "the workers' guards must judge the path that it produces",
     "lb/config/sites/plugins.py headers": "a route inherits its entries header by header",
     "lb/control/credentials/cookie_secret.py oidc": "the controller creates the secret of its sessions",

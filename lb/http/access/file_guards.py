@@ -83,6 +83,7 @@ from lb.http.routes.routing import Router, routed_host
 from lb.http.routes.value_patterns import HeaderCookieQueryLookup, ValueLookup
 from lb.http.target import split_absolute_target
 from lb.model import DENIED, MAINTENANCE, Files, Listener, PluginUse, Route, WorkerConfig
+from lb.traits.rules import RedirectRule, is_redirect
 
 
 class RoutingInputs:
@@ -690,9 +691,8 @@ def _with_backend_directory(route: Route) -> Route:
 
 def _is_redirected(route: Route, path: str) -> bool:
     """Whether the `redirect` plugin answers for `path`, as it does to remove ".html" from URLs."""
-    uses = [json.loads(use.settings) for use in route.plugins if use.plugin == "redirect"]
-    patterns = [each.get("match") or "" for each in uses if each.get("to")]
-    return any(compile_regex(pattern).matches(path) for pattern in patterns)
+    rules = [RedirectRule.of(json.loads(use.settings)) for use in route.plugins if is_redirect(use.plugin)]
+    return any(compile_regex(rule.match).matches(path) for rule in rules if rule.to)
 
 
 def with_canonical_path(route: Route) -> Route:
