@@ -19,7 +19,7 @@ from lb.nginx_import.translation.drafts import Handling, Table, closed_handling
 from lb.nginx_import.translation.variants import Variant
 
 _PERMANENT: Final = (301, 308)
-_ORIGIN_OR_QUERY: Final = re.compile(r"^[^/]*//[^/\\]*|\?.*")
+_ORIGIN_OR_QUERY: Final = re.compile(r"^[^/]*//(?:(?!\{path\})[^/\\])*|\?.*")
 _ERROR_PAGE: Final = re.compile(r"/[45][0-9][0-9x]\.html")
 _ONLY_GROUPS: Final = re.compile(r"/?(?:\\[0-9]/?)+")
 

@@ -56,6 +56,8 @@ def _pages(
     page = rules.redirect_internally(state, directive, path)
     guards = planner.guards(page)
     rules.report.handled.add(directive)
+    if page.answer and page.answer.status < 400:
+        raise UntranslatableError(directive, "its location does not serve a fixed file")
     if guards is None:  # The page is refused too, so nginx sends its own.
         return {}
     if any(each not in plan.guards for each in guards):

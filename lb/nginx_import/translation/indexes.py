@@ -17,6 +17,7 @@ from lb.nginx_import.translation.plans import Plan, Planner
 _PAGE: Final = "index.html"
 _SCRIPT: Final = "index.php"
 _ANY_INDEX_SCRIPT: Final = r"~/index\.php$"
+_ERRORS_GET_PAGE_HEADERS: Final = "its errors get the headers of its index page"
 
 
 def with_index(planner: Planner, state: Processing, plan: Plan, search: FileSearch) -> Plan:
@@ -51,6 +52,8 @@ def _with_page_rules(planner: Planner, state: Processing, plan: Plan) -> Plan:
         return plan
     other = planner.plan(page)
     if other.refuses:
+        if other.headers.response != plan.headers.response:
+            planner.rules.report.changed(state.location, _ERRORS_GET_PAGE_HEADERS)
         return other
     is_same_directory = plan.files and other.files and plan.files.directory == other.files.directory
     if not is_same_directory or other.redirects or (not state.changes and other.rewrites != plan.rewrites):
@@ -79,8 +82,8 @@ def _with_page_headers(planner: Planner, state: Processing, plan: Plan) -> Plan:
         if plan.files is None or plan.backend or state.changes or not (is_directory or can_split):
             report.changed(page.location, "the request for a directory gets its page without these headers")
         elif is_directory:
-            if plan.guards and any(x.statuses is Statuses.ALL for x in set(own[0]) ^ set(headers.response)):
-                report.changed(state.location, "its errors get the headers of its index page")
+            if any(x.statuses is Statuses.ALL for x in set(own[0]) ^ set(headers.response)):
+                report.changed(state.location, _ERRORS_GET_PAGE_HEADERS)
             return replace(plan, headers=headers, files=plan.files._replace(cache_control=caching))
         else:
             raise DependsOnPathError(page.location, pattern)

@@ -58,6 +58,8 @@ class Evidence:
         if self.has_fallen_back and self.before_fallback[-1].name != "location":
             # nginx leaves no trace in a location whose `limit_except` applies.
             entered += [each for each in self.server.walk() if each.find("limit_except")]
+        if self.trace.uri != self.path:
+            entered += self.internal_locations(self.path)  # Nor does it in an internal one that refuses.
         blocks = dict.fromkeys(scope for each in entered for scope in each.scopes())
         return [
             each
@@ -66,6 +68,10 @@ class Evidence:
             for each in (child, *(child.children if child.name == "limit_except" else ()))
             if each in blocks or each.name not in ("server", "location")
         ]
+
+    def internal_locations(self, path: str) -> list[Directive]:
+        """Return the `internal` locations whose prefix a path has."""
+        return [x for x in self.server.walk() if x.find("internal") and path.startswith(x.args[-1])]
 
     @property
     def is_closed(self) -> bool:
@@ -100,7 +106,9 @@ class Evidence:
             return True
         if any(each.find("proxy_pass") for each in blocks) or any(each.name == "return" for each in steps):
             return False
-        if self.trace.uri != self.path and any(self.trace.uri in x.args for x in steps[-1].find("try_files")):
+        # Below an alias, nginx puts the location's prefix before the file that it has found.
+        tried = tuple(x for each in steps[-1].find("try_files") for x in each.args if x.startswith("/"))
+        if self.trace.uri != self.path and self.trace.uri.endswith(tried):
             return True
         if self.has_fallen_back and not any("403" in each.args for each in steps[-1].inherited("error_page")):
             return not steps[-1].inherited("internal") or self._is_rewritten

@@ -65,9 +65,11 @@ def _directory_without_slash(evidence: Evidence, aspect: str) -> bool:
     old, new = evidence.old, evidence.new
     if _is_slash_redirect(evidence, old.status, old.location):
         is_static = not evidence.entered[-1].find("proxy_pass", "return")
-        return is_static and (
-            aspect != RESPONSE or new.is_refusal or _serves_as_at(evidence, evidence.path + "/missing")
+        if_missing = evidence.entered[-1].find("if")
+        is_fallback = _serves_as_at(evidence, evidence.path + "/missing") or (
+            new.forwarded is not None and any(each.find("proxy_pass") for each in if_missing)
         )
+        return is_static and (aspect != RESPONSE or new.is_refusal or is_fallback)
     if (evidence.lacks_file or old.is_refusal) and _is_slash_redirect(evidence, new.status, new.location):
         return True
     # A prefix route for files also takes the path without its final slash.
@@ -94,9 +96,11 @@ def _wider_protection(evidence: Evidence, aspect: str) -> bool:
     spellings |= {
         path.removesuffix("index.html"),
         path.removesuffix("/index.html"),
-        path + "index.html" * path.endswith("/"),
+        path.removesuffix("/") + "/index.html",
     }
     spellings |= {path[: each.end()] for each in re.finditer(r"\.\w+(?=/)", path)}
+    if path != path.lower() and evidence.internal_locations(path.lower()):
+        return evidence.new.is_refusal  # A rewrite can keep the lower-case path away from that location.
     return evidence.new.is_refusal and any(_is_protected(evidence, each) for each in spellings - {"", path})
 
 

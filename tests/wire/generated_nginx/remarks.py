@@ -60,8 +60,7 @@ def _missing_file_is_refused(evidence: Evidence, aspect: str, _: Directive) -> b
 
 
 def _is_below_internal(evidence: Evidence, _: str, __: Directive) -> bool:
-    prefixes = tuple(each.args[-1] for each in evidence.server.walk() if each.find("internal"))
-    return evidence.new.status == 404 and evidence.path.startswith(prefixes)
+    return evidence.new.status == 404 and bool(evidence.internal_locations(evidence.path))
 
 
 def _caching_of_redirect(evidence: Evidence, aspect: str, _: Directive) -> bool:
@@ -75,7 +74,8 @@ def _other_index(evidence: Evidence, _: str, __: Directive) -> bool:
 def _error_page_is_lost(evidence: Evidence, _: str, page: Directive) -> bool:
     is_lost = any(each.directive is page and each.severity is Severity.LOST for each in evidence.remarks)
     has_status = str(evidence.new.status) in page.args
-    return is_lost and (page is evidence.error_page or (evidence.has_fallen_back and has_status))
+    has_jumped = evidence.has_fallen_back or evidence.trace.uri == page.args[-1] != evidence.path
+    return is_lost and (page is evidence.error_page or (has_jumped and has_status))
 
 
 _ANNOUNCED: dict[str, Test] = {

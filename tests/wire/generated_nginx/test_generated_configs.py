@@ -134,6 +134,16 @@ CASES = {
         "/app/7",
         "listed: error_page",
     ),
+    "an error page that redirects is listed": (
+        "location / { error_page 404 /page.html; } location = /page.html { return 302 /docs/; }",
+        "/missing",
+        "listed: error_page",
+    ),
+    "the directory of a page that is redirected to HTTPS is withheld": (
+        "location = /index.html { return 301 https://$host$request_uri; }",
+        "/",
+        "on purpose: A URL with the same file or backend path as a protected one",
+    ),
     "files and their backend share one Cache-Control": (
         f"add_header Cache-Control public; location / {{ try_files $uri @app; }} location @app {{ {APP}; }}",
         "/a.txt",
