@@ -87,12 +87,13 @@ def _describe_lost_quorum(cluster: ClusterStatus, own_name: str) -> str:
 def _member_findings(cluster: ClusterStatus) -> Iterator[Finding]:
     for each in cluster.members:
         if each.stopped:
-            alarm, text = "member-stopped", "member {0} was stopped; start it, or run `lb cluster remove {0}`"
+            text = f"member {each.name} was stopped; start it, or run `lb cluster remove {each.name}`"
+            common = "these members were stopped; start them, or run `lb cluster remove` for each"
+            yield Finding("member-stopped", each.name, text, common_text=common)
         elif not each.live and (each.is_unresponsive or each.last_contact_ms is None):
-            alarm, text = "member-down", "member {0} does not respond; see `lb cluster status`"
-        else:
-            continue
-        yield Finding(alarm, each.name, text.format(each.name), common_text=text.format("NAME"))
+            text = f"member {each.name} does not respond; see `lb cluster status`"
+            common = "these members do not respond; see `lb cluster status`"
+            yield Finding("member-down", each.name, text, common_text=common)
     yield from missing_member_findings(cluster)
 
 

@@ -86,7 +86,7 @@ def test_absent_members_share_a_line_with_their_effect():
 
     [problem] = lists(members=(*MEMBERS, *absent), degradation="deploys fail")["problems"]
 
-    assert problem["text"] == "d, e: member NAME does not respond; see `lb cluster status`"
+    assert problem["text"] == "d, e: these members do not respond; see `lb cluster status`"
     assert (problem["subjects"], problem["notes"]) == (["d", "e"], ["deploys fail"])
 
 
