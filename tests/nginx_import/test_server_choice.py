@@ -193,3 +193,19 @@ def test_a_port_whose_names_are_all_patterns_gets_a_closed_site(listen, names, o
         "server_name"
     ] * len(names)
     assert not other or body_for(config, "a.example", "0.0.0.0:8080") == "a"
+
+
+@pytest.mark.parametrize("name", ["_a.example", "[::1]", "10.0.0.1"])
+def test_an_unusual_name_keeps_its_server(name):
+    text = server("80", name, "return 200 own;") + server("80 default_server", "_", "return 200 default;")
+    assert body_for(imported(text)[0], name, "0.0.0.0:80") == "own"
+
+
+@pytest.mark.parametrize(
+    "name", ["b.example.", "b.example,", "b.example:80", "b..example", "b-.example", "v1.1"]
+)
+def test_a_malformed_name_is_listed_and_leaves_the_others_alone(name):
+    text = server("80", f"{name} a.example", "return 200 own;")
+    config, result = imported(text + server("80 default_server", "_", "return 403 default;"))
+    assert [each["host"] for each in config["site"].values()] == ["a.example", "*"]
+    assert [x.directive.name for x in result.remarks if x.severity is Severity.LOST] == ["server_name"]

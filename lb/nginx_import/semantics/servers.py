@@ -3,9 +3,9 @@
 import re
 from typing import Final, NamedTuple
 
+from lb.config.values.http_types import HostPattern
 from lb.nginx_import.syntax.tree import Directive
 
-_HOST_NAME: Final = re.compile(r"(?:\*\.)?[a-z0-9][a-z0-9_.-]*")
 ANY_IPV4: Final = "0.0.0.0"
 ANY_IPV6: Final = "[::]"
 _SPELLINGS: Final = {"": ANY_IPV4, "*": ANY_IPV4, "[::0]": ANY_IPV6, "localhost": "127.0.0.1"}
@@ -55,9 +55,20 @@ def written_names(server: Directive) -> list[str]:
 
 def hosts_by_name(server: Directive) -> list[list[str]]:
     """Return the hosts that each name stands for, in lower case. `.a.com` has `a.com` and `*.a.com`."""
-    names = map(str.lower, written_names(server))
-    groups = ([each[1:], "*" + each] if each.startswith(".") else [each] for each in names)
-    return [each for each in groups if all(map(_HOST_NAME.fullmatch, each))]
+    return [hosts for each in written_names(server) if (hosts := hosts_of_name(each))]
+
+
+def hosts_of_name(name: str) -> list[str]:
+    """Return the hosts that one name stands for, or none if it is a pattern, a placeholder or malformed."""
+    name = name.lower()
+    hosts = [name[1:], "*" + name] if name.startswith(".") else [name]
+    if name.startswith("_") and "." not in name:
+        return []
+    try:
+        # nginx compares the name as it is written, so `a.com.` must not become `a.com`.
+        return hosts if all(HostPattern().parse(each) == each for each in hosts) else []
+    except ValueError:
+        return []
 
 
 def host_names(server: Directive) -> list[str]:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from lb.http.routes.host_patterns import patterns_that_cover
 from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
-from lb.nginx_import.semantics.servers import host_names, hosts_by_name, is_name_pattern
+from lb.nginx_import.semantics.servers import host_names, hosts_by_name, hosts_of_name, is_name_pattern
 from lb.nginx_import.syntax.tree import Directive
 from lb.nginx_import.translation.drafts import ListenerDraft, RouteDraft
 from lb.nginx_import.translation.listeners import Port
@@ -69,6 +69,8 @@ class PortNames:
                 reason = "Accord has no such patterns, so these names are refused; list each name"
                 self.pattern = self.pattern or UntranslatableError(directive, reason)
                 report.closed(directive, reason)
+            if any("." in x and not (hosts_of_name(x) or is_name_pattern(x)) for x in directive.args):
+                report.lost(directive, "a malformed name is left out; look for a comma, port or final dot")
 
     def _owner(self, name: str) -> Directive | None:
         return next((self.own[each] for each in _covering(name) if each in self.own), None)
