@@ -11,6 +11,7 @@ from lb.nginx_import.syntax.parser import parse_config
 APP = "proxy_pass http://127.0.0.1:8000;"
 PHP = "include fastcgi.conf; fastcgi_pass 127.0.0.1:9000;"
 SCRIPTS = f"location ~ [.]php(/|$) {{ {PHP} }}"
+CHECKED = "try_files $fastcgi_script_name =404;"
 PROXY = f"location / {{ {APP} }}"
 
 
@@ -72,6 +73,10 @@ def test_directive_that_refuses_nothing_is_only_listed(line):
             {"fallback": "/main.php"},
         ),
         (rf"location ~ \.php$|^/setup\.php {{ try_files $uri =404; {PHP} }}", {"protocol": "fastcgi"}),
+        (
+            f"location = /app/ {{ {CHECKED} fastcgi_index index.php; {PHP} }}",
+            {"root": "/srv/a", "scripts": "=/app/index.php"},
+        ),
         (rf"location ~ \.bak$|^(\.(?!known).*|Tag)$ {{ return 404; }} {PROXY}", {"status": 404}),
         ("location / { return 200 'up on $host at $time_iso8601'; }", {"body": "up on a.example at "}),
     ],
@@ -114,9 +119,18 @@ def test_only_a_redirect_to_the_index_gives_a_directory_the_headers_of_its_page(
         "location ~ ^/api(.*)$ { proxy_pass http://backend.example$1; }",
         rf"location ~ \.php$|^/setup {{ try_files $uri =404; {PHP} }}",
         rf"location ~ \.bak$|^(/a(?!known).*|Tag)$ {{ return 404; }} {PROXY}",
+        f"location = / {{ {CHECKED} {PHP} }}",
+        f"location / {{ {CHECKED} fastcgi_index index.php; {PHP} }}",
+        f"location = / {{ try_files $uri =404; fastcgi_index index.php; {PHP} }}",
         f"js_access a.check; {PROXY}",
         "location / { try_files /cache/$uri $uri =404; }",
     ],
 )
 def test_similar_rule_that_may_protect_is_closed(body):
     assert imported(body).closes_routes
+
+
+@pytest.mark.parametrize(("query", "is_listed"), [("", True), ("?$args", False), ("$is_args$args", False)])
+def test_query_that_nginx_drops_for_a_fallback_script_is_listed(query, is_listed):
+    result = imported(f"location / {{ try_files $uri /index.php{query}; }} {SCRIPTS}")
+    assert ("which nginx drops" in result.text) == is_listed

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from lb.nginx_import.semantics import expressions
 from lb.nginx_import.semantics.locations import PathKind
-from lb.nginx_import.semantics.processing import Processing, ServerRules
+from lb.nginx_import.semantics.processing import Processing, ServerRules, keeps_query
 from lb.nginx_import.semantics.report import UntranslatableError
 from lb.nginx_import.syntax.tree import Directive
 
@@ -138,6 +138,8 @@ def _target(rules: ServerRules, state: Processing, directive: Directive, text: s
         rules.report.changed(
             directive, "the fallback lacks the added parameters, so the application must route by REQUEST_URI"
         )
+    if path.endswith(".php") and text == directive.args[-1] and not keeps_query(directive):
+        rules.report.changed(directive, "the script gets the client's query, which nginx drops here")
     if not path.startswith(("/", "@")):
         rules.report.changed(directive, "the fallback lacks its first slash, so a missing file gets 404")
         return ""

@@ -50,6 +50,8 @@ def _with_scripts(rules: ServerRules, state: Processing, directive: Directive, p
     mount = find_mount(rules, state)
     parameters = {each.args[0]: each for each in rules.report.take(state.scope, "fastcgi_param")}
     root, script = _script_filename(state, parameters.get("SCRIPT_FILENAME"), mount, directive)
+    if mount and not mount.rewrites and not script:
+        script = _checked_index(state, parameters["SCRIPT_FILENAME"])
     paths, pattern = state.variables.paths, "/"
     if script:
         pattern = f"={script}"
@@ -64,6 +66,17 @@ def _with_scripts(rules: ServerRules, state: Processing, directive: Directive, p
     backend = Forwarding(state.scope, directive, rules.report).backend(pool)._replace(scripts=scripts)
     files = None if script else _checked_files(state, directive, mount)
     return replace(plan, backend=backend, files=files, fallback=script)
+
+
+def _checked_index(state: Processing, filename: Directive) -> str:
+    """Return the script of a location for one directory, if it looks for and runs only `fastcgi_index`."""
+    paths, tries = state.variables.paths, state.location.first("try_files")
+    is_directory = paths.kind is PathKind.EXACT and paths.text.endswith("/") and "." not in paths.text
+    if not is_directory or tries is None or tries.args != ("$fastcgi_script_name", "=404"):
+        return ""
+    has_index = any(each.args == ("index.php",) for each in state.scope.inherited("fastcgi_index"))
+    runs_index = has_index and filename.args[1].endswith("$fastcgi_script_name") and not state.if_missing
+    return paths.text + "index.php" if runs_index else ""
 
 
 def _checked_files(state: Processing, directive: Directive, mount: Directory | None) -> Files | None:
