@@ -134,3 +134,9 @@ def test_similar_rule_that_may_protect_is_closed(body):
 def test_query_that_nginx_drops_for_a_fallback_script_is_listed(query, is_listed):
     result = imported(f"location / {{ try_files $uri /index.php{query}; }} {SCRIPTS}")
     assert ("which nginx drops" in result.text) == is_listed
+
+
+def test_index_script_that_a_named_location_does_not_run_is_listed():
+    named = "location @web { try_files $uri $uri/ /index.php?$args; }"
+    result = imported(f"index index.php; location / {{ try_files /nonexistent @web; }} {named} {SCRIPTS}")
+    assert "its own index.php" in remarks(result, Severity.CHANGED)["location"]

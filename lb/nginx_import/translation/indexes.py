@@ -32,6 +32,8 @@ def with_index(planner: Planner, state: Processing, plan: Plan, search: FileSear
         report.changed(directives[0], f"Accord uses only {_PAGE} and {_SCRIPT}")
     if _SCRIPT in names and not (plan.rewrites or state.jumps or paths.kind is PathKind.EXPRESSION):
         plan = _with_index_scripts(planner, state, plan)
+    elif _SCRIPT in names and plan.scripts and paths.kind is not PathKind.EXACT:
+        report.changed(state.location, f"a directory gets the fallback, even if it has its own {_SCRIPT}")
     if plan.scripts and _SCRIPT in names and _PAGE in names[: names.index(_SCRIPT)]:
         report.changed(directives[0], f"in a directory that has both, {_SCRIPT} wins over {_PAGE}")
     if paths.kind is PathKind.EXACT and not plan.scripts:
