@@ -253,7 +253,7 @@ def test_rollout_that_is_now_invalid_delays_the_conversion_until_it_is_corrected
 
     one.launch()
     assert one.wait() != 0
-    assert "login_limit" in one.log()
+    assert 'unknown key "statuses"' in one.log()
     assert oldest_format(one.data_dir) == 4
 
     stored.write_text(valid)
