@@ -129,7 +129,7 @@ def test_register_token_fails_without_learning_a_name(shop: AdminHarness) -> Non
 def test_no_outcome_of_a_deploy_holds_until_all_members_confirm_it(
     monkeypatch: pytest.MonkeyPatch, stage: str, code: int, field: str
 ) -> None:
-    ended = {"id": 7, "upstream": "app", "stage": stage, "summary": stage, "in_flight": 0}
+    ended = {"id": 7, "upstream": "app", "stage": stage, "summary": stage, "reason": "", "in_flight": 0}
     ended |= {key: [] for key in ("steps", "results", "problems", "old_workers_on", "current")}
     unconfirmed = ended | {field: ["cedar"]}
     monkeypatch.setattr(deploy, "POLL_S", 0.0)
@@ -158,7 +158,7 @@ def test_deploy_warns_of_few_clients_once_after_the_baseline(
     running = {"id": 7, "upstream": "app", "stage": "shifting", "summary": "is at 10%", "in_flight": 0}
     running |= {key: [] for key in ("problems", "old_workers_on")}
     running |= {"by": by, "steps": [10, 100], "results": [step], "current": step}
-    ended = running | {"stage": "succeeded", "summary": "succeeded", "current": None}
+    ended = running | {"stage": "succeeded", "summary": "succeeded", "reason": "", "current": None}
     monkeypatch.setattr(deploy, "POLL_S", 0.0)
     with fake_admin() as fake:
         fake.respond("POST /v1/deploys/app", {"revision": 7, "routed": True})
