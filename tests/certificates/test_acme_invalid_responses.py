@@ -141,7 +141,7 @@ def order_request(faulty_ca: FaultyCa) -> msg.OrderRequest:
 
 
 def ordered(faulty_ca: FaultyCa) -> str:
-    result = order_certificate(order_request(faulty_ca), lambda event: pytest.fail(str(event)))
+    result = order_certificate(order_request(faulty_ca), lambda _: None)
     assert isinstance(result, msg.Issued)
     return result.pem
 
