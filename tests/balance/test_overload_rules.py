@@ -13,6 +13,7 @@ from lb.balance.record_table import RECORD_WORDS
 from lb.http.request_kind import is_auxiliary_path, request_kind
 
 TICK_S = 0.25
+WINDOW_S = 0.5  # In this time, `Script` ends enough requests for one window.
 
 
 @pytest.mark.parametrize(
@@ -211,6 +212,16 @@ def test_no_trial_starts_if_a_few_clients_give_up_during_a_stall() -> None:
         script.now += TICK_S
         script.figures.record_end(script.now - 5, 5, is_served=False)
         assert script.governor.step(script.now, 200, 0, 2) is None
+
+
+def test_a_trial_needs_two_windows_of_collapse_in_a_row() -> None:
+    script = Script()
+    script.pile_up()
+    for _ in range(20):
+        assert script.play(WINDOW_S, 4, served=0) is Phase.WATCH
+        assert script.play(WINDOW_S, 4, served=6) is Phase.WATCH
+
+    assert script.play(2 * WINDOW_S, 4, served=0) is Phase.TRIAL
 
 
 def test_a_backlog_that_has_been_cleared_justifies_no_trial() -> None:
