@@ -49,13 +49,14 @@ class Release:
         return HERE / f"{self.name}.tar.xz"
 
 
-# Oldest first.
+# Oldest first. Several releases can have the same format.
 RELEASES: Final = (
     Release(1, "726e0d7c565406b2948e4c43e8a558c8d48147af"),
     Release(2, "c602d71e9e7329c568693496f2930216874bca5b"),
     Release(3, "6f545b7b46ba8067ae2c0008c271edbceaa3e731"),
     Release(4, "6a5514b8f0c27b4120c9f83ac2c6afd3081f6417"),
     Release(5, "6560d4c8c778e70326f3538ceb5dad8102cfa01c"),
+    Release(5, "7ad405c8137d8364e17f10d08f32f358ee4fd6ea"),
 )
 CONFIG: Final = """
 [listener.web]
@@ -94,6 +95,11 @@ def releases(*, converted: bool | None = None) -> list[ParameterSet]:
     """Return a test parameter for each release, or only for those whose data is, or is not, `converted`."""
     wanted = (each for each in RELEASES if converted in (None, each.format < DATA_FORMAT))
     return [pytest.param(each, id=each.name) for each in wanted]
+
+
+def release_with(data_format: int) -> Release:
+    """Return the newest release that has a data format."""
+    return next(each for each in reversed(RELEASES) if each.format == data_format)
 
 
 def program_of(release: Release, directory: Path) -> Path:

@@ -18,7 +18,7 @@ from lb.errors import StartError
 from lb.storage.atomic_file import AtomicFileIo, decode_checksummed, encode_checksummed
 from lb.storage.data_dir import CONVERTED_LOG_FILE, oldest_format, read_stored_name
 from lb.storage.data_format import DATA_FORMAT
-from versions.record import EARLY_LAST_GOOD, RELEASES, Release, data_of, releases
+from versions.record import EARLY_LAST_GOOD, Release, data_of, release_with, releases
 
 each_release = pytest.mark.parametrize("release", releases(converted=True))
 OTHER_FILES = (
@@ -89,7 +89,7 @@ def test_other_files_stay_and_the_logged_command_undoes_the_conversion(
 
 
 def test_the_documented_command_is_the_logged_one(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    data = data_of(RELEASES[3], tmp_path / "old") / "data"
+    data = data_of(release_with(4), tmp_path / "old") / "data"
     (data / "rollout.toml").unlink()
     (data / "backup.json").write_text("the operator's file")
     before = contents(data)
@@ -114,7 +114,7 @@ def test_going_back_removes_every_json_file_that_this_version_writes() -> None:
 
 
 def test_the_files_of_an_earlier_conversion_stay(tmp_path: Path) -> None:
-    data = data_of(RELEASES[3], tmp_path / "old") / "data"
+    data = data_of(release_with(4), tmp_path / "old") / "data"
     (data / "format-4").mkdir()
     (data / "format-4/node.json").write_text("earlier")
     node = (data / "node.json").read_bytes()
@@ -156,7 +156,7 @@ def summary(upstream: dict) -> list:
     return [(each["address"], each.get("state"), each.get("until")) for each in upstream["backends"]]
 
 
-@pytest.mark.parametrize("release", [RELEASES[0], RELEASES[3]], ids=lambda each: each.name)
+@pytest.mark.parametrize("release", [release_with(1), release_with(4)], ids=lambda each: each.name)
 @pytest.mark.parametrize("error", [Killed(), OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))], ids=repr)
 def test_the_next_start_finishes_an_interrupted_conversion(
     release: Release, error: BaseException, tmp_path: Path
@@ -188,7 +188,7 @@ def test_changes_of_the_old_version_after_an_early_interruption_are_kept(tmp_pat
                 raise Killed
             super().rename(source, target)
 
-    data = data_of(RELEASES[3], tmp_path / "old") / "data"
+    data = data_of(release_with(4), tmp_path / "old") / "data"
     with pytest.raises(Killed):
         convert_data_dir(data, KilledBeforeTheFirstReplacement())
     (data / "node.json").write_bytes(encode_checksummed(4, {"name": "later"}))
@@ -200,7 +200,7 @@ def test_changes_of_the_old_version_after_an_early_interruption_are_kept(tmp_pat
 
 @pytest.mark.parametrize("damage", ["log", "registry"])
 def test_data_that_cannot_be_converted_is_left_unchanged(damage: str, tmp_path: Path) -> None:
-    data = data_of(RELEASES[3], tmp_path / "old") / "data"
+    data = data_of(release_with(4), tmp_path / "old") / "data"
     if damage == "log":
         next((data / "raft").glob("snap-*")).write_bytes(b"damaged")
     else:

@@ -16,7 +16,7 @@ from harness.daemons.programs import lb
 from harness.store_servers import Etcd, Redis, ZooKeeper
 from harness.tested_build import IMPORT_PATH
 from lb.storage.data_dir import oldest_format
-from versions.record import RELEASES, data_of, install, program_of, seen_by, use_program, use_this_version
+from versions.record import data_of, install, program_of, release_with, seen_by, use_program, use_this_version
 
 Programs = Callable[[int], Path]
 
@@ -24,12 +24,12 @@ Programs = Callable[[int], Path]
 @pytest.fixture(scope="module")
 def programs(tmp_path_factory: pytest.TempPathFactory) -> Programs:
     """Returns the import path of a format's release. The tests share its bytecode."""
-    return cache(lambda version: program_of(RELEASES[version - 1], tmp_path_factory.mktemp("release")))
+    return cache(lambda version: program_of(release_with(version), tmp_path_factory.mktemp("release")))
 
 
 def launch_old(members: Iterable[Instance], programs: Programs, version: int) -> None:
     for each in members:
-        use_program(each, RELEASES[version - 1], programs(version))
+        use_program(each, release_with(version), programs(version))
         each.launch()
 
 
@@ -243,7 +243,7 @@ def test_old_member_that_missed_the_conversion_of_its_store_acknowledges_nothing
 def test_rollout_that_is_now_invalid_delays_the_conversion_until_it_is_corrected(
     daemon: Make, tmp_path: Path
 ) -> None:
-    old = data_of(RELEASES[3], tmp_path / "old")
+    old = data_of(release_with(4), tmp_path / "old")
     one = daemon((old / "lb.toml").read_text(), name="a", workers=1)
     one.environ = {"PORT": str(one.port)}
     shutil.move(old / "data", one.data_dir)
@@ -267,7 +267,7 @@ def test_lb_upgrade_leaves_the_old_release_running(
 ) -> None:
     one = daemon(plain, workers=1)
     program = shutil.copytree(programs(version), tmp_path / "program")
-    use_program(one, RELEASES[version - 1], program)
+    use_program(one, release_with(version), program)
     one.start()
     install(IMPORT_PATH, program)
 
