@@ -1,3 +1,3 @@
 """Accord: an HTTP load balancer whose instances agree on their backends."""
 
-__version__ = "1.0.0"
+__version__ = "1.1.0"

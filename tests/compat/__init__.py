@@ -1,1 +1,1 @@
-"""The compatibility guarantees within a major version, recorded as comparable lines."""
+"""The documented interfaces, recorded as comparable lines."""

@@ -62,13 +62,13 @@ UNSTABLE_NAMES = re.compile(r"http3|^plugin (Balancer|Candidate|balancer)\b")
 STABLE_HELPERS = ("follow", "normalise_setting_path", "read_file")  # In `lb.plugin.external`.
 RECORD = Path(__file__).with_name("recorded.txt")
 HEADER = """\
-# The stable interfaces of 1.0. `make -f tools/Makefile compat-list` only adds lines.
+# The stable interfaces. `make -f tools/Makefile compat-list` only adds lines.
 # Deleting a line withdraws a promise: see "Changing a stable interface" in docs/design/development.md.
 """
 ADVICE = """
 Operators rely on these interfaces, so restore them. If the change is deliberate, delete their lines from
 tests/compat/recorded.txt by hand, add a `breaking` fragment to changelog.d, and run
-`make -f tools/Makefile compat-list` again. After a release, that needs a major version or a security fix."""
+`make -f tools/Makefile compat-list` again. Users must gain from it, and need an upgrade step."""
 
 
 def promises() -> dict[str, str]:

@@ -264,7 +264,7 @@ def _install(kept: Path, disk: AtomicFileIo) -> None:
     log.warning(
         "converted data_dir to format %d, and kept the old files in %s; to go back, which loses later "
         "changes, stop this instance and every other converted member, run `%s`, and start the old version; "
-        "for a cluster, see docs/guides/running.md#go-back-to-the-older-release",
+        "for a cluster, see docs/guides/upgrading.md#go-back-to-the-older-release",
         DATA_FORMAT,
         kept,
         _command_to_go_back(kept),

@@ -104,7 +104,7 @@ class StoreBootstrap(Bootstrap):
             raise StoreError("the external store changed during its conversion", "this instance tries again")
         log.warning(
             "converted the registry in the external store to the current format; to go back to the old "
-            "version, see docs/guides/running.md#go-back-to-the-older-release"
+            "version, see docs/guides/upgrading.md#go-back-to-the-older-release"
         )
 
     async def _read_old_members(self, journal: Journal, saved: StoredSnapshot, own: LastGood | None) -> None:

@@ -100,7 +100,7 @@ def test_the_documented_command_is_the_logged_one(tmp_path: Path, caplog: pytest
     command = logged.replace(f"{data}/", "")
     subprocess.run(["sh", "-c", command], cwd=data, check=True)
 
-    assert command in (ROOT / "docs/guides/running.md").read_text().replace("\\\n  ", "")
+    assert command in (ROOT / "docs/guides/upgrading.md").read_text().replace("\\\n  ", "")
     assert contents(data) == before
 
 

@@ -102,8 +102,6 @@ def run(line: str, instance: Instance, desk: Path) -> subprocess.CompletedProces
 @pytest.mark.parametrize("page", PAGES)
 def test_commands_do_what_their_page_says(three: Cluster, desk: Path, page: str) -> None:
     for line in lines_of(ROOT / f"docs/{page}.md"):
-        if line.startswith("cd format-"):
-            continue  # It needs a converted data directory, so the tests of the conversion run it.
         if line.startswith("lb lock break"):
             three["b"].admin("/v1/locks/migrate", "PUT", body={"owner": "b", "ttl": "1h"})
         if line.startswith("lb rollout detach"):
