@@ -1,5 +1,5 @@
 """
-Run the README's first commands on a real cluster, and save the session as an animated SVG image.
+Run the README's cluster commands on a real cluster, and save the session as an animated SVG image.
 
 `make -f tools/Makefile recording` runs this module in its own network namespace, so that the README's
 site and addresses work as written. Pebble replaces Let's Encrypt, and the deploy has shorter steps.
@@ -41,14 +41,13 @@ COMMAND_TIMEOUT_S = 300
 
 def readme_site() -> str:
     """Return the README's site, with the settings that the text after it adds."""
-    introduction = README.partition("\n## ")[0]
-    [site] = re.findall(r"```toml\n(.*?)```", introduction, re.DOTALL)
-    return str(site) + "".join(f"{each}\n" for each in re.findall(r"`([\w.]+ = .+?)`", introduction))
+    [site] = re.findall(r"```toml\n(.*?)```", README, re.DOTALL)
+    return str(site) + "".join(f"{each}\n" for each in re.findall(r"`([\w.]+ = .+?)`", README))
 
 
 def readme_commands() -> list[str]:
-    """Return the commands before the README's first section, without their comments."""
-    return re.findall(r"^(lb .*?) +#", README.partition("\n## ")[0], re.MULTILINE)
+    """Return the README's commented `lb` commands, without their comments."""
+    return re.findall(r"^(lb .*?) +#", README, re.MULTILINE)
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""The README's first commands work on a real cluster, and its recording shows them."""
+"""The README's cluster commands work on a real cluster, and its recording shows them."""
 
 import html
 import re
