@@ -1,17 +1,39 @@
 """Names the likely cause of a TOML syntax error."""
 
 import re
-from typing import Final
+from typing import Final, NamedTuple
 
 _UNQUOTED_STRING: Final = re.compile(r"=\s*[\w.:/*~-]")
 _CURLY_QUOTES: Final = "\u2018\u2019\u201a\u201c\u201d\u201e"
 _NGINX_BLOCK: Final = re.compile(r"^[ \t]*+(?:server|http|stream|events)\s*+\{", re.MULTILINE)
+_HAPROXY_SECTION: Final = re.compile(
+    r"^[ \t]*+(?:global|defaults|(?:defaults|frontend|backend|listen)[ \t]++[\w.:-]++(?: from [\w.:-]++)?)"
+    r"[ \t]*+(?:#|$)",
+    re.MULTILINE,
+)
 _TOML_TABLE: Final = re.compile(r"^[ \t]*+\[\[?[a-z_]++[].]", re.MULTILINE)
+_TOML_KEY: Final = re.compile(r"""^[ \t]*+[\w."'-]++[ \t]*+=""", re.MULTILINE)
 
 
-def is_nginx_config(text: str) -> bool:
-    """Whether a file that is not valid TOML is nginx's, rather than Accord's with some pasted lines."""
-    return _NGINX_BLOCK.search(text) is not None and _TOML_TABLE.search(text) is None
+class ForeignConfig(NamedTuple):
+    """The config format of another proxy."""
+
+    description: str
+    hint: str
+
+
+def foreign_config(text: str) -> ForeignConfig | None:
+    """Recognise a file that is not valid TOML as another proxy's, unlike Accord's with some pasted lines."""
+    if _TOML_TABLE.search(text):
+        return None
+    if _NGINX_BLOCK.search(text):
+        return ForeignConfig("an nginx config", "translate it with `lb import nginx FILE > lb.toml`")
+    # A key rules out only HAProxy, because the Lua in an nginx config has assignments too.
+    if _HAPROXY_SECTION.search(text) and not _TOML_KEY.search(text):
+        return ForeignConfig(
+            "an HAProxy config", "rewrite it with the equivalent settings in docs/reference/other-proxies.md"
+        )
+    return None
 
 
 def toml_hint(message: str, line: str, at: int) -> str:
