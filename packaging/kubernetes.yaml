@@ -10,6 +10,7 @@ data:
   lb.toml: |
     [instance]
     watch = true  # A changed ConfigMap is applied within a minute or two.
+    workers = 2  # The default is one for each core of the node, which would exceed the memory request.
 
     [admin]
     probe_address = "0.0.0.0:9902"
@@ -69,9 +70,24 @@ spec:
       terminationGracePeriodSeconds: 60  # Must exceed instance.shutdown_delay plus instance.drain_timeout.
       serviceAccountName: lb
       securityContext: {runAsUser: 900, fsGroup: 900}
+      topologySpreadConstraints:  # A node or zone with two of the three voters takes the quorum with it.
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor  # Pods share a node if too few nodes accept them.
+          labelSelector:
+            matchLabels: {app: lb}
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: lb}
       containers:
         - name: lb
           image: accord-lb  # Replace with the name of the release image in your registry.
+          resources:
+            # The memory covers two workers, a controller with full histories, and the default cache.
+            requests: {cpu: 250m, memory: 384Mi}
           env:
             - name: POD_NAMESPACE
               valueFrom:

@@ -51,6 +51,29 @@ def test_the_instances_of_a_cluster_find_each_other_and_are_probed(tmp_path: Pat
     assert int(wait_timeout_s) > config.instance.shutdown_delay + config.instance.drain_timeout
 
 
+def test_a_pod_requests_the_memory_that_the_reference_reports(tmp_path: Path) -> None:
+    config = config_in("kubernetes.yaml", tmp_path)
+    [requested] = re.findall(
+        r"requests: \{cpu: \w+, memory: (\d+)Mi\}", (PACKAGING / "kubernetes.yaml").read_text()
+    )
+    reference = (ROOT / "docs/reference/performance.md").read_text()
+    [idle] = re.findall(r"Accord with two workers, idle \| (\d+)", reference)
+
+    assert config.instance.workers == 2
+    # An instance grows until its histories are full, and connections need memory too.
+    assert int(requested) >= 2 * int(idle) + config.cache.memory / 2**20
+
+
+def test_the_pods_are_spread_over_nodes() -> None:
+    text = (PACKAGING / "kubernetes.yaml").read_text()
+    [constraint] = re.findall(r"- topologyKey: kubernetes.io/hostname\n((?: {10}.*\n)+)", text)
+    [labels] = re.findall(r" labels: (.*)", text)
+
+    assert "maxSkew: 1\n" in constraint
+    assert "whenUnsatisfiable: DoNotSchedule" in constraint
+    assert f"matchLabels: {labels}" in constraint
+
+
 def test_compose_file_config_is_valid(tmp_path: Path) -> None:
     assert config_in("compose.yaml", tmp_path).admin.probe_address == "0.0.0.0:9902"
 
