@@ -57,43 +57,16 @@ exclude = ["backend-slow"]
 
 ## Outages
 
-Each instance raises `upstream-down` in these cases:
-
-- No backend is usable, or the upstream is in panic mode.
-  While requests can still succeed, the message says "at risk", and another follows if they then fail.
-- For 30 seconds, and for at least five requests, no backend has accepted a connection.
-- For 30 seconds, at least five requests that used to succeed have failed, and so have half of the pages.
-
-A request fails if it gets a 5xx status or a broken response, or if Accord or the client gives up waiting.
-A failure in the queue counts only until any page succeeds.
+Each instance raises `upstream-down` if no backend is usable, or if for 30 seconds no backend accepts \
+connections or half of the pages that used to work fail.
+A page fails if it gets a 5xx status or a broken response, or if Accord or the client gives up waiting.
 Static files, cached responses, assets, redirects, 4xx responses and paths such as `/healthz` are not pages.
-One client's failures suffice only if no other client has used the site for five minutes.
-The alarms of the individual backends are not sent, unless they outlast the outage.
 
-A message names the affected members if health checks or pages show that another member is spared.
-It is critical if one of them holds a virtual address, or has had failing requests in the last minute.
-For a TCP upstream, any open or recent connection counts, and for a `forward_auth` service, any recent 5xx.
-The same rule applies to `no-primary` and `primary-disputed`.
-Another message follows if the severity changes, if the outage spreads to all members, \
-or if a virtual address leaves an affected member.
-
-In `lb status`, the dashboard and the metrics, `upstream-down` is critical, with two exceptions.
-While all sites of the upstream are in maintenance mode, its alarms have the severity `info`.
-The alarm is a warning on a member that holds no virtual address and has no failing requests, \
-if the upstream works on another member and on every holder.
-
-An outage of pages ends ten seconds after a failed page works again, unless further requests fail.
-It also ends if any page works on another member, and none has failed for 30 seconds.
-Other pages end it if they outnumber the failed ones, and three clients get them or a minute has no failure.
-If the failed URLs have only ever returned assets or redirects, those responses end it too.
-If you remove a failing health check, and no page works or fails for a minute, the message says `[ended]`.
-It also says `[ended]` instead of `[resolved]` if you remove the upstream, or if no request shows its \
-state for an hour.
-So does the message about a failing backend that you drain, remove or override.
-
-Accord sends nothing about an upstream while all its routes are in maintenance mode, apart from those for \
-ACME challenges.
-If it still fails 15 seconds after `lb maintenance off`, the message follows.
+If only some members are affected, the message names them.
+The alarm ends once pages work again, usually within a minute, and its message then says `[resolved]`.
+It says `[ended]` if Accord can no longer tell, for example because you have removed the upstream.
+Accord sends nothing about an upstream while all its routes are in maintenance mode.
+The design notes have [the exact conditions](../design/mechanisms.md#alarms).
 
 ### What Accord cannot tell apart
 
@@ -113,8 +86,7 @@ On an idle site, a client that can make a working page fail can therefore cause 
 
 An instance raises `upstream-overloaded` if its queue rejects a tenth of the requests.
 It also does so if three quarters of the pages take over a second, and three times as long as usual.
-The alarm is sent once rejections have lasted a minute, and were a third of its requests, and at least ten.
-If `notify.include` lists the alarm, it is always sent after 11 seconds, unless the upstream is down.
+The alarm is sent once rejections have lasted a minute, and were a third of its requests.
 A slow database is a common cause, so check it before you add backends.
 
 ## Failing and slow backends
@@ -127,24 +99,18 @@ Accord compares each backend with those that serve the same host name and run th
 | `backend-failing` | It is ejected or unreachable, or most requests get 4xx or 5xx while others succeed. |
 | `backend-slow` | Most responses take over 100 ms, and five times as long as those of the others. |
 
-The first covers up to 40 seconds of requests, so it can appear for that long after a recovery.
-The last two end when the backend responds well, is drained or removed, or has no bad response for an hour.
-If clients can choose their backend, as with sticky sessions, both need an ejection or a slow health check.
 On an idle site, a slow or broken page can raise a false alarm if it keeps falling on one backend.
 On a quiet site, a backend that returns only 404 may go unreported, unless it fails a health check.
 
 ## Delivery
 
-- The leader sends the messages. A message may be repeated if its sender fails or is cut off \
-while it delivers the message.
-- A member that is cut off sends `no-quorum` itself, and holds back its alarms about backends for a minute.
+- The leader sends the messages, and may repeat one after a failure.
 - Problems that start within a few seconds of each other share one message, even if 1,000 backends fail.
-- If an alarm returns within 15 minutes, its end is sent a minute late, and the next time 15 minutes late.
+- If an alarm keeps returning, the message about its end is up to 15 minutes late.
 - After 20 messages in an hour, they are three minutes apart.
   A new kind of alarm does not wait, and neither does a critical one with a new subject.
 - The receiver must return a 2xx status within 10 seconds. After three failures, other members try too.
 - If a message cannot be delivered, Accord raises `notify-failed`. It never shows or logs the URL.
-- After the status 400, 413 or 422, Accord tries shorter forms of the message.
 - Accord follows no redirects. It uses `HTTPS_PROXY` or `HTTP_PROXY`, except for a loopback address.
 - To send a password, percent-encode it, and write the URL as `https://USER:PASSWORD@HOST/PATH`.
 
