@@ -215,7 +215,7 @@ def test_harmless_setting_is_accepted_and_can_be_shown(workdir: ConfigDir, setti
     [
         ("cache.memory = '1GiB'", "[cache] is not used"),
         ("cache.memory = '0'; route.r.cache = true", "route.r.cache is not used"),
-        ("acme.email = 'ops@example.com'", "[acme] is not used"),
+        ("acme.email = 'ops@example.com'", "[acme] is not used, because no site gets its certificate"),
         (CLUSTER + "cluster.store = 'etcd://a'; cluster.voters = 5", "cluster.voters is not used"),
         ("listener.web.upstream = 'b'; upstream.b.backends = []", "listener.web.upstream is not used"),
     ],

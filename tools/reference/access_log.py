@@ -145,27 +145,10 @@ fragment of URLs in headers such as `Referer`.
 An entry such as `"query:pin_code"` hides that parameter's value there, also in spellings such as \
 `PIN%5FCODE` and `pin_code[]`.
 
-Headers that hold credentials are replaced with `***` in every format, unless `access_log.reveal` lists them.
-Accord recognises these headers by a word in the name, such as `auth`, `cookie`, `token`, `api-key`, \
-`session`, `secret` or `password`.
-Accord also hides headers whose names end in `-key`, except those ending in `idempotency-key`, \
-`surrogate-key`, `cache-key` or `websocket-key`.
-If a URL contains a user name or password, Accord rejects the request and logs those credentials as `***`.
-
-Query parameters that hold credentials are also replaced with `***`, in the request and in URLs in headers.
-So are those after a `;` in the path, such as `;jsessionid=`.
-To show them, add `"query:NAME"`, or `"query"` for all, to `access_log.reveal`; the daemon log always hides \
-them.
-If a query has more than 512 parameters, the rest may be hidden unread.
-
-| The name | Examples | Not hidden |
-|---|---|---|
-| ends in `token`, `secret`, `password`, `passwd`, `passphrase`, `pwd`, `signature`, `credential`, `jwt`, \
-`cookie`, `authorization`, `sessid` or `session_id` | `accessToken`, `user[password]`, `PHPSESSID`, \
-`page_token` | `max_tokens`, `token_type` |
-| ends in the word `key`, `auth`, `pass`, `pw` or `sig`, or has words before `session` | `api_key`, \
-`apikey`, `key`, `app_session` | `sort_key`, `cache_key`, `session` |
-
+Accord hides credentials by default: headers, query parameters and parameters in the path whose \
+[names suggest one](../design/mechanisms.md#credentials-in-logs), such as `Authorization`, `api_key` or \
+`;jsessionid=`, are logged as `***`.
+To show one, add the header's name, `"query:NAME"`, or `"query"` for all parameters, to `access_log.reveal`.
 Add other names, such as `code`, to `access_log.redact`.
 `access_log.redact` also applies to `lb tail`, if every instance sets it.
 

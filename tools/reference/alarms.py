@@ -13,16 +13,15 @@ INTRODUCTION: Final = """\
 
 [Monitoring](../guides/monitoring.md#alarms-and-notifications) explains how to receive messages.
 Alarms also appear in `lb status`, the dashboard, the daemon log and the metric `lb_alarm`.
-`lb status` and the dashboard list the problems of the whole cluster, the worst first.
-A problem that several members report appears once.
-`lb status -o json` has that list in `problems`.
+`lb status` and the dashboard list the problems of the whole cluster, the worst first (`problems` in JSON).
+Each message names the command to run next.
 For scripts, `lb status --fail-on-alarm` exits with 1 during a `warning` or `critical` alarm.
 
 NAME stands for the alarm's subject: an instance, unless the description says otherwise.
 The last column says how long an alarm must last before Accord sends it to the webhook.
 
-| Alarm | Severity | Problem and effect | Next command | Sent after |
-| --- | --- | --- | --- | --- |
+| Alarm | Severity | Problem and effect | Sent after |
+| --- | --- | --- | --- |
 """
 RULES: Final = """
 ## What sends a message
@@ -175,7 +174,7 @@ def row(name: str, kind: AlarmKind) -> str:
     sent = f"{kind.delay_s:g} s" if kind.notifies else "Not by default"
     if name == "upstream-overloaded":
         sent = "[60 s of rejections](#overload)"
-    text = f"| `{name}` | {kind.severity} | {kind.summary}. {kind.effect}. | `{kind.command}` | {sent} |\n"
+    text = f"| `{name}` | {kind.severity} | {kind.summary}. {kind.effect}. | {sent} |\n"
     return text.format(subject="NAME", upstream="UPSTREAM")
 
 

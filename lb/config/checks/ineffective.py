@@ -115,7 +115,9 @@ def unused_section_warnings(config: Config) -> Iterator[ConfigFinding]:
     certificates = (each for listener in config.listener.values() for each in listener.tls)
     if non_default_keys(config.acme) and not any(each.uses_acme for each in certificates):
         yield warning(
-            ("acme",), '[acme] is not used, because no listener has tls = { acme = ["example.com"] }'
+            ("acme",),
+            "[acme] is not used, because no site gets its certificate from the CA;"
+            " a site does so if it has a public host name and no tls key",
         )
     if config.cluster is not None and config.cluster.store is not None:
         for key in non_default_keys(config.cluster, "role", "voters", "election"):

@@ -24,6 +24,8 @@ EXAMPLES = ROOT / "examples"
 NAMES = sorted(page.parent.name for page in EXAMPLES.glob("*/README.md"))
 # These examples download packages, or need a server that only `make test-integration` installs.
 LONG = {"django", "grpc", "postgresql"}
+# These need a cluster or system services: see test_ansible.py, test_external_tools.py and test_waf_guide.py.
+TESTED_ELSEWHERE = {"ansible", "blocklists", "firewall"}
 PORT = re.compile(r"\b(?:643|808|900|990)\d\b")
 COMMANDS = re.compile(r"^```sh\n(.*?)^```", re.MULTILINE | re.DOTALL)
 COMMAND_SECONDS_MAX = 240.0
@@ -115,7 +117,7 @@ def shell(name: str, tmp_path: Path) -> Iterator[Shell]:
             + [pytest.mark.needs("php-fpm")] * (name == "wordpress"),
         )
         for name in NAMES
-        if name != "ansible"  # It needs a cluster, which test_ansible.py provides.
+        if name not in TESTED_ELSEWHERE
     ],
 )
 def test_example_works_as_its_readme_says(shell: Shell) -> None:

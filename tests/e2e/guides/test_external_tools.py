@@ -23,7 +23,7 @@ from harness.daemons.systemd_machine import (
     install_tested_build,
     machine,
 )
-from harness.guide_sections import guide_section
+from harness.guide_sections import page_section
 from harness.waiting import until
 
 pytestmark = [
@@ -79,8 +79,8 @@ until curl --silent http://127.0.0.1:8081/; do sleep 0.1; done
 """
 
 
-def code_blocks(heading: str, guide: str = "access") -> list[str]:
-    return re.findall(r"```\w+\n(.*?)```", guide_section(guide, heading), re.DOTALL)
+def code_blocks(heading: str, page: str = "examples/blocklists/README.md") -> list[str]:
+    return re.findall(r"```\w+\n(.*?)```", page_section(page, heading), re.DOTALL)
 
 
 def follow(member: Machine, commands: str) -> None:
@@ -193,7 +193,7 @@ def test_countries_are_exported_from_both_layouts(members: list[Machine]) -> Non
 
 
 def test_lexicon_obtains_a_wildcard_certificate(tmp_path: Path) -> None:
-    install, credentials, provider = code_blocks("Other DNS providers", "tls")
+    install, credentials, provider = code_blocks("Other DNS providers", "docs/guides/tls.md")
     ca = Pebble(tmp_path, "127.0.0.1:53")
     (tmp_path / "machine").mkdir()
     with machine(tmp_path / "machine") as host:
@@ -206,7 +206,7 @@ def test_lexicon_obtains_a_wildcard_certificate(tmp_path: Path) -> None:
         host.run(f"cp {ca.ca} /etc/lb/; systemd-run --working-directory {ca.folder} {' '.join(ca.command())}")
         host.run("\n".join([f"cd {ROOT}", *(each for each in install.splitlines() if "/opt/" not in each)]))
         host.put("/etc/lb/lexicon.yml", credentials)
-        site = code_blocks("Cloudflare", "tls")[0].partition("[acme_dns]")[0]
+        site = code_blocks("Cloudflare", "docs/guides/tls.md")[0].partition("[acme_dns]")[0]
         host.put(CONFIG, site + provider + ca.section.replace(str(ca.ca), "ca.pem"))
 
         host.run("systemctl start lb")

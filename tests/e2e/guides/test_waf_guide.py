@@ -12,15 +12,14 @@ from argon2 import PasswordHasher
 from e2e.conftest import Make
 from harness.daemons.daemon import ROOT, Backend, Daemon, free_ports
 from harness.daemons.programs import TEMPORARY, Reply, Server, curl, serving
-from harness.guide_sections import guide_section
 from harness.needs import program
 from harness.waiting import until
 
 pytestmark = [pytest.mark.long("needs ModSecurity"), pytest.mark.needs("nginx", "curl")]
 
-PAGE = guide_section("access", "Add a web application firewall")
+PAGE = (ROOT / "examples/firewall/README.md").read_text()
 EXAMPLES = dict(re.findall(r"^```(\w+)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
-[GIT_ROUTE] = re.findall(r"`(route\.git = .*?)`", (ROOT / "docs/reference/plugins.md").read_text())
+[GIT_ROUTE] = re.findall(r"`(route\.git = .*?)`", PAGE)
 MODULE = "/usr/lib/nginx/modules/ngx_http_modsecurity_module.so"
 HOST = "shop.localhost"  # Accord signs the certificate of this name itself.
 CLIENT = "127.0.0.7"
