@@ -14,6 +14,7 @@ Every `now` argument is monotonic time in seconds. `key`, `preferred` and `avoid
 import asyncio
 from collections.abc import Collection, Sequence
 from heapq import heappop, heappush
+from math import inf
 from time import monotonic
 from typing import Final
 
@@ -78,6 +79,7 @@ class Dispatcher:
         """Take note of the endpoints that the upstream's new balancer selects from."""
         before = self._regular | self._backups
         self._regular = {live for live in usable if not live.backup}
+        self.places.regular, self.places.awaits_regular = self._regular, False
         self._backups = {live for live in usable if live.backup}
         self._by_version = {}
         for regular in self._regular:
@@ -139,6 +141,8 @@ class Dispatcher:
         """Claim a place that no queued request waits for, and return its endpoint, or else None."""
         self._refresh(now)
         affinity = upstream.affinity_endpoint(preferred, avoided, key, now)
+        if affinity is None and not avoided and self.places.awaits_regular:
+            return None
         busy = self.places.saturated | self.places.awaited
         return self._claim(upstream, affinity, avoided, key, busy, self.queue.rank_at(now, importance), now)
 
@@ -236,7 +240,8 @@ class Dispatcher:
             return False
         self.unreachable.update(unreachable)
         self._worker.deadlines.watch(entry)
-        self.places.awaited.update(self._awaited_by(entry, self.places.saturated))
+        if not (self.places.awaits_regular and self._takes_any_regular(entry)):
+            self.places.awaited.update(self._awaited_by(entry, self.places.saturated))
         self._start_polling()
         if self._excess() is not None:  # To refuse it here could start another request within this call.
             self._dispatch_soon()
@@ -279,7 +284,7 @@ class Dispatcher:
         entry.deadline = NEVER  # Its deadline may already be due in the current tick.
         self._worker.deadlines.unwatch(entry)
         if not self.queue:
-            self.places.set_waits({}, 0.0)
+            self.places.set_waits({}, inf, 0.0)
 
     def mark_reachable(self, endpoint: LiveEndpoint) -> None:
         """Release the requests that wait for `endpoint`, because it has accepted a connection."""
@@ -335,6 +340,7 @@ class Dispatcher:
             excess.waiter.on_displaced()
         busy, subqueues = set(self.places.saturated), self.queue.subqueues()
         waits: dict[LiveEndpoint, float] = {}
+        regular_rank = inf
         turns: list[tuple[float, int]] = []  # A heap of ranks, each with an index in `subqueues`.
         for index, subqueue in enumerate(subqueues):
             self._add_turn(turns, subqueue, index)
@@ -344,9 +350,14 @@ class Dispatcher:
             if self._start_first(subqueue, self.unreachable, busy, rank, now):
                 self._add_turn(turns, subqueue, index)
             elif (entry := self.queue.first_of(subqueue)) is not None:
-                for live in self._awaited_by(entry, busy):
-                    waits.setdefault(live, rank)
-        self.places.set_waits(waits if self.queue else {}, now)
+                if self._takes_any_regular(entry) and (regular_rank < inf or self._regular <= busy):
+                    regular_rank = min(regular_rank, rank)
+                else:
+                    for live in self._awaited_by(entry, busy):
+                        waits.setdefault(live, rank)
+        if not self.queue:
+            waits, regular_rank = {}, inf
+        self.places.set_waits(waits, regular_rank, now)
         self._start_polling()
 
     def _add_turn(self, turns: list[tuple[float, int]], subqueue: Subqueue, index: int) -> None:
@@ -379,6 +390,12 @@ class Dispatcher:
         if endpoint in self.places.saturated:
             busy.add(endpoint)
         return True
+
+    def _takes_any_regular(self, entry: QueuedRequest) -> bool:
+        """Whether a request may go to every regular endpoint, and to no other."""
+        if entry.affinity is not None or entry.avoided or self.unreachable:
+            return False
+        return len(self._by_version) == 1
 
     def _awaited_by(self, entry: QueuedRequest, busy: set[LiveEndpoint]) -> list[LiveEndpoint]:
         """Return those of the `busy` endpoints whose next place a request would take."""
