@@ -2,12 +2,14 @@
 
 from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 
 import pytest
 from balancing.scenarios import Row
 
 from balance.simulated_proxy import DEFAULTS, SimulatedProxy
-from lb.model import Endpoint
+from lb.model import Endpoint, State
+from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.upstream import LiveUpstream
 
 pytestmark = pytest.mark.pure_only("replaces the clock")
@@ -65,3 +67,28 @@ def test_quiet_upstream_is_skipped_until_an_attempt_starts(upstream: LiveUpstrea
     upstream.count_attempt_start(upstream.endpoints_named(["app:80"])[0])
     assert in_flight_after_tick(upstream) == 1
     assert meters.view[queued] == 0
+
+
+def test_unused_draining_endpoints_are_visited_only_at_their_deadlines(
+    upstream: LiveUpstream, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    busy, *idle = upstream.endpoints_named(["app:80"])
+    upstream.count_attempt_start(busy)
+    upstream.install(DEFAULTS, [replace(each, state=State.DRAINING) for each in ENDPOINTS], {}, {})
+    soft_at, force_at = busy.soft_drain_at, busy.force_drain_at
+    upstream.on_tick(soft_at - 2)
+    visited = []
+    monkeypatch.setattr(LiveEndpoint, "close_due_connections", lambda live, _: visited.append(live))
+
+    assert (upstream.on_tick(soft_at - 1), visited) == (([], []), [busy])
+    assert list(map(set, upstream.on_tick(soft_at))) == [set(), {busy, *idle}]
+    assert list(map(set, upstream.on_tick(force_at))) == [{busy, *idle}, set()]
+
+    upstream.schedule_backend_abort("app:80")
+    assert set(upstream.on_tick(force_at + 1)[0]) == {busy, *idle}
+    upstream.install(DEFAULTS, [], {}, {})
+    upstream.on_tick(force_at + 2)
+    assert upstream.draining_endpoints() == [busy]
+    upstream.end_attempt(busy, 0.0)
+    upstream.on_tick(force_at + 3)
+    assert upstream.draining_endpoints() == []
