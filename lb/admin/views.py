@@ -259,7 +259,11 @@ def upstream_dict(
     instance: ControllerApi, stats: TrafficStats, name: str, entry: UpstreamEntry
 ) -> api.Upstream:
     """Return an upstream in the admin API's JSON format."""
-    configured = instance.config.upstream.get(name)
+    configured, statuses = instance.config.upstream.get(name), StatusReader(instance, name)
+    shares = stats.shares(instance).of(name)
+    backends = [backend_dict(instance, stats, statuses, each) for each in entry.backends.values()]
+    for key, data in zip(entry.backends, backends, strict=True):
+        data["share"] = shares.get(key)
     return {
         "name": name,
         "revision": entry.revision,
@@ -268,30 +272,18 @@ def upstream_dict(
         "own_backends": name in instance.snapshot.host_rules.divided,
         "panic": stats.own_reading.total("lb_upstream_panic", upstream=name) > 0,
         "primary": primary_dict(instance, name),
-        "backends": [
-            backend_dict_with_share(instance, stats, name, backend) for backend in entry.backends.values()
-        ],
+        "backends": backends,
         "leaving": list(removed_backends_in_flight(stats.figures.totals, name, entry)),
         "zones": stats.zone_traffic(instance, name),
     }
 
 
-def backend_dict_with_share(
-    instance: ControllerApi, stats: TrafficStats, upstream: str, backend: BackendEntry
-) -> api.Backend:
-    """Like `backend_dict`, with the share. That depends on all backends, so it is too slow for a write."""
-    data = backend_dict(instance, stats, upstream, backend)
-    data["share"] = stats.shares(instance).of(upstream).get(backend.key)
-    return data
-
-
 def backend_dict(
-    instance: ControllerApi, stats: TrafficStats, upstream: str, backend: BackendEntry
+    instance: ControllerApi, stats: TrafficStats, statuses: StatusReader, backend: BackendEntry
 ) -> api.Backend:
-    """Return a backend in the admin API's JSON format."""
-    reading = stats.figures.totals
+    """Return a backend in the admin API's JSON format, without its share, which depends on all backends."""
+    reading, upstream = stats.figures.totals, statuses.upstream
     problem = stats.problem_backends().get((upstream, backend.key), "")
-    statuses = StatusReader(instance, upstream)  # Read once, so that the backend and its endpoints agree.
     backend = statuses.as_served(backend)
     labels = {"upstream": upstream, "backend": backend.key}
     in_flight = int(reading.total("lb_backend_requests_in_flight", **labels))

@@ -195,7 +195,7 @@ def eligible_endpoints[E: EndpointLike](
             endpoint for endpoint, health in active if health is Health.CHECKING and endpoint not in ejected
         ]
     chosen = chosen or healthy
-    if chosen:
+    if chosen and len(healthy) < len(active):
         in_use = {*chosen, *healthy}
         active = [(endpoint, health) for endpoint, health in active if health in _LOST or endpoint in in_use]
     only_backups = all(endpoint.backup for endpoint in chosen or [one for one, _ in active])
@@ -203,7 +203,7 @@ def eligible_endpoints[E: EndpointLike](
     for endpoint, health in active:
         if endpoint.backup is only_backups:
             total += endpoint.weight
-            if health not in FAILING and endpoint not in ejected:
+            if health not in FAILING and not (ejected and endpoint in ejected):
                 usable += endpoint.weight
     if usable < panic * total:
         if only_backups:

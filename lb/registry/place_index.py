@@ -11,11 +11,12 @@ from lb.registry.values import BackendEntry
 from lb.support.fast_dataclass import dataclass, replace
 from lb.support.host_port import split_host_port
 from lb.support.memo import memoise
+from lb.support.reclaim import shrinking_cache
 
 MACHINE: Final = "machine "  # The key of a place is one of these two, followed by an address or a name.
 ZONE: Final = "zone "
 UNIX: Final = "unix"  # The network of all Unix sockets.
-KNOWN_HOSTS_MAX: Final = 65_536
+KNOWN_ADDRESSES_MAX: Final = 65_536
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +51,7 @@ class PlaceIndex:
         self._by_name: dict[str, str] = {}
         self._of_unix = ""
         self._by_prefix: dict[tuple[int, int], dict[int, str]] = {}  # By IP version and host bits.
-        self._by_host: dict[str, str] = {}
+        self._by_address: dict[str, str] = {}
         for key, row in rows.items():
             if not row.is_paused:
                 self._by_name.update(dict.fromkeys(row.names, key))
@@ -69,21 +70,24 @@ class PlaceIndex:
         """Return the place of an endpoint, or of a backend that has a machine's name."""
         if not self.rows:
             return ""
+        key = self._by_address.get(address)
+        return (
+            memoise(self._by_address, address, self._find(address), KNOWN_ADDRESSES_MAX)
+            if key is None
+            else key
+        )
+
+    def _find(self, address: str) -> str:
         if address.startswith("unix:"):
             return self._of_unix
-        host = split_host_port(address.removeprefix(HTTPS))[0]
-        key = self._by_host.get(host)
-        return memoise(self._by_host, host, self._of_host(host), KNOWN_HOSTS_MAX) if key is None else key
-
-    def _of_host(self, host: str) -> str:
-        try:
-            ip = parse_client_ip(host)
-        except ValueError:
-            key = MACHINE + host.removesuffix(".")
+        host = _parse_host(address)
+        if isinstance(host, str):
+            key = MACHINE + host
             return key if key in self.rows and not self.rows[key].is_paused else ""
+        ip_version, number = host
         for (version, bits), prefixes in self._by_prefix.items():
-            if version == ip.version and int(ip) >> bits in prefixes:
-                return prefixes[int(ip) >> bits]
+            if version == ip_version and number >> bits in prefixes:
+                return prefixes[number >> bits]
         return ""
 
     def of_endpoints(self, address: str, endpoints: Sequence[str]) -> Mapping[str, str]:
@@ -92,6 +96,8 @@ class PlaceIndex:
             return {}
         if key := self.of_address(address):
             return dict.fromkeys(endpoints, key)
+        if endpoints == (address,):
+            return {}
         found = {each: key for each in endpoints if (key := self.of_address(each))}
         # The name of one machine often has both an IPv4 and an IPv6 address.
         if found and {_is_ipv6(each) for each in found}.isdisjoint(
@@ -104,6 +110,8 @@ class PlaceIndex:
         """Return a place of a backend that has no endpoint in service."""
         if not endpoints:
             return self._by_name.get(address) or self.of_address(address)
+        if endpoints == (address,):
+            return self.of_address(address)
         found = self.of_endpoints(address, endpoints)
         return found[endpoints[0]] if all(each in found for each in endpoints) else ""
 
@@ -131,6 +139,17 @@ class PlaceIndex:
         """Return why the endpoints in a place get no requests, with the operator's note."""
         note = self.rows[key].changed.by.note
         return f"{key} is out of service" + (f": {note}" if note else "")
+
+
+@shrinking_cache(KNOWN_ADDRESSES_MAX)  # Each drain makes new indexes, which look up every backend.
+def _parse_host(address: str) -> tuple[int, int] | str:
+    """Return the version and the number of an address's IP address, or else its host name."""
+    host = split_host_port(address.removeprefix(HTTPS))[0]
+    try:
+        ip = parse_client_ip(host)
+    except ValueError:
+        return host.removesuffix(".")
+    return ip.version, int(ip)
 
 
 def _is_ipv6(endpoint: str) -> bool:

@@ -12,7 +12,7 @@ from lb.admin import api_types as api
 from lb.admin.api_types import request_bodies
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.auth.access import caller_name, caller_source
-from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
+from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.explain.disk import LocalDisk
 from lb.admin.explain.explain import (
     DecodedSnapshot,
@@ -37,14 +37,13 @@ from lb.admin.framework.middleware import (
 )
 from lb.admin.framework.operation_decorator import BACKEND, Operation, Permission
 from lb.admin.stats.backend_status import add_candidate_roles
-from lb.admin.stats.recent_stats import RecentStats
+from lb.admin.stats.recent_stats import RecentStats, TrafficStats
 from lb.admin.views import confirmation_dict, require_backend_key, require_upstream, upstream_entry
 from lb.admin.writes import request_actor
 from lb.config.files.list_files import list_files
 from lb.http.decision import Routed
 from lb.http.routes.routing_rules import RoutingRules
 from lb.model import WorkerConfig
-from lb.telemetry.metrics import MetricsSnapshot
 
 log = logging.getLogger("lb.audit")
 
@@ -107,7 +106,7 @@ class ActionHandlers:
             upstream = result.get("failover") or result["upstream"]
             add_candidate_roles(self._instance, upstream, result["candidates"])
             add_traffic = partial(self._add_recent_traffic, upstream, result["candidates"])
-            await compute_from_counters_in_thread(add_traffic, self._instance)
+            await self._recent.upstream_stats(upstream, add_traffic)
         changes = None
         if uses := plugin_uses_in_explanation(result, decoded.config):
             config = self._instance.config
@@ -133,9 +132,8 @@ class ActionHandlers:
         return respond(cast("api.Explanation", result))
 
     def _add_recent_traffic(
-        self, upstream: str, candidates: list[api.Candidate], reading: MetricsSnapshot
+        self, upstream: str, candidates: list[api.Candidate], stats: TrafficStats
     ) -> None:
-        stats = self._recent.stats(reading)
         shares = stats.shares(self._instance).of(upstream)
         for each in candidates:
             each["share"] = shares.get(each["backend"])

@@ -54,7 +54,7 @@ def _harm(instance: ControllerApi, selection: Selection, upstream: str) -> str:
     after: set[tuple[str, str]] = set()
     reader = StatusReader(instance, upstream)
     for backend in selection.registry.upstreams[upstream].backends.values():
-        if not backend.is_active:
+        if not backend.is_active or (backend.host, "a healthy") in after:  # Nothing can be lost then.
             continue
         checks = reader.checks_by_address(backend)
         endpoints = list(checks) or endpoints_of(backend.address, selection.resolved)

@@ -22,8 +22,8 @@ from lb.admin.framework.middleware import (
 )
 from lb.admin.framework.operation_decorator import BACKEND, READ_PARAMS, UPSTREAM, Operation, Permission
 from lb.admin.peers.cluster_figures import ClusterFigures
-from lb.admin.peers.peer_calls import backend_statuses_by_member
-from lb.admin.stats.backend_status import backend_status
+from lb.admin.peers.peer_calls import GetBackendViews, backend_statuses_by_member
+from lb.admin.stats.backend_status import StatusReader
 from lb.admin.stats.figures import REQUEST, percentiles
 from lb.admin.stats.recent_stats import TrafficStats
 from lb.admin.stats.traffic_shares import PoolWeights
@@ -31,6 +31,7 @@ from lb.admin.views import (
     CHANGES_MAX,
     BackendViews,
     backend_dict,
+    canonical_backend_key,
     cluster_summary_dict,
     instance_status_dict,
     linearize_read,
@@ -48,7 +49,7 @@ from lb.config.plugins.known_code import code_digests
 from lb.config.sections.plugin_sections import iter_plugin_entries
 from lb.model import Health
 from lb.registry.serialize import to_dict
-from lb.registry.values import BackendEntry, UpstreamEntry
+from lb.registry.values import UpstreamEntry
 from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot
 
@@ -150,14 +151,14 @@ class ReadHandlers:
     async def backend(self, request: web.Request) -> JsonResponse[api.Backend]:
         """Get a backend."""
         name = request.match_info["upstream"]
-        views = await self._apply_consistent_and_view_params(request, name)
         instance, text = self._instance, request.match_info["backend"]
+        views = await self._apply_consistent_and_view_params(request, name, text, canonical_backend_key(text))
         shows_coverage = "instance" in request.query
 
         def describe(stats: TrafficStats) -> tuple[str, api.Backend]:
             entry = upstream_entry(instance, require_upstream(instance, name))
             key = require_backend_key(name, entry, text)
-            data = backend_dict(instance, stats, name, entry.backends[key])
+            data = backend_dict(instance, stats, StatusReader(instance, name), entry.backends[key])
             data["share"] = stats.shares(instance).of_backend(name, key, self._weights)
             if shows_coverage:
                 data["coverage"] = stats.coverage()
@@ -242,13 +243,15 @@ class ReadHandlers:
             )
         return items
 
-    async def _apply_consistent_and_view_params(self, request: web.Request, upstream: str) -> Views | None:
+    async def _apply_consistent_and_view_params(
+        self, request: web.Request, upstream: str, *keys: str
+    ) -> Views | None:
         """Handle `?consistent` and `?view`. Return the members' views if they were requested."""
         if query_flag(request, "consistent"):
             await linearize_read(self._instance)
         if not wants_cluster_view(request):
             return None
-        return await backend_statuses_by_member(self._instance, upstream)
+        return await backend_statuses_by_member(self._instance, GetBackendViews(upstream, keys))
 
     def _members_without_view(self, views: Views) -> list[str]:
         """Return the members that have not responded, but may be serving."""
@@ -300,15 +303,16 @@ def _degraded_upstreams(
 ) -> dict[str, UpstreamEntry]:
     """Return the configured upstreams with a backend that is unusable or awaits its first health check."""
 
-    def is_degraded(name: str, backend: BackendEntry) -> bool:
-        status = backend_status(instance, name, backend)
-        return not status.replaced and (not status.usable or status.health == Health.CHECKING)
+    def is_degraded(name: str, entry: UpstreamEntry) -> bool:
+        statuses = map(StatusReader(instance, name).status, entry.backends.values())
+        return any(
+            not each.usable or each.health == Health.CHECKING for each in statuses if not each.replaced
+        )
 
     return {
         name: entry
         for name, entry in entries.items()
-        if name in instance.config.upstream
-        and any(is_degraded(name, each) for each in entry.backends.values())
+        if name in instance.config.upstream and is_degraded(name, entry)
     }
 
 

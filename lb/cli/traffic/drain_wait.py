@@ -6,7 +6,7 @@ from time import monotonic
 from typing import Final, NamedTuple
 
 from lb.admin import api_types as api
-from lb.cli.toolkit.admin_client import AdminClient, api_path
+from lb.cli.toolkit.admin_client import AdminClient, ApiProblemError, api_path
 from lb.cli.toolkit.options import ALL_INSTANCES
 from lb.cli.toolkit.output import echo_err, format_count
 from lb.cli.toolkit.writes import require_confirmation, wait_for_effect
@@ -14,6 +14,7 @@ from lb.errors import UnconfirmedError
 from lb.support.duration import format_short_duration
 
 STATS_DELAY_S: Final = 0.5  # Workers report in-flight counts only a few times per second.
+POLLED_SINGLY_MAX: Final = 4  # Backends of one upstream. A slow member delays each of their requests.
 
 
 class Use(NamedTuple):
@@ -41,24 +42,50 @@ def poll_backend(instance: AdminClient, upstream: str, address: str) -> Poll:
 
 
 def poll_upstreams(instance: AdminClient, keys_by_upstream: Mapping[str, Sequence[str]]) -> Poll:
-    """Ask every member about many backends, with one request for each upstream."""
-    uses, unreachable = [], set()
-    for upstream, keys in keys_by_upstream.items():
-        path = api_path("v1", "upstreams", upstream)
-        data = instance.get(api.Upstream, path, view="cluster", instance=ALL_INSTANCES)
-        unreachable.update(data["unreachable"])
-        leaving = {each["address"]: each["in_flight"] for each in data["leaving"]}
-        for key in keys:
-            name = f"{upstream} {key}"
-            for member, seen in data["members"].items():
-                if "error" not in seen:
-                    view: api.BackendView = {**seen["backends"].get(key, {}), "revision": seen["revision"]}
-                    if "draining" in view:  # Its other endpoints stay in service.
-                        view["in_flight"] = view["draining"]
-                    uses.append(Use(upstream, name, member, view))
-            if key in leaving:  # Its lease has ended, or a deploy has removed it, during the wait.
-                uses.append(Use(upstream, name, "the instances", {"in_flight": leaving[key]}))
-    return Poll(uses, sorted(unreachable))
+    """Ask every member about the backends of a machine or a zone."""
+    polls = [poll for each in keys_by_upstream.items() for poll in _poll_some(instance, *each)]
+    unreachable = {member for poll in polls for member in poll.unreachable}
+    return Poll([use for poll in polls for use in poll.uses], sorted(unreachable))
+
+
+def _poll_some(instance: AdminClient, upstream: str, keys: Sequence[str]) -> list[Poll]:
+    """Ask about a few backends one by one, because their upstream may have thousands."""
+    if len(keys) <= POLLED_SINGLY_MAX:
+        try:
+            return [_poll_one(instance, upstream, key) for key in keys]
+        except ApiProblemError as error:
+            if error.code != "not-found":  # Only its upstream lists the requests of a removed backend.
+                raise
+    return [_poll_all(instance, upstream, keys)]
+
+
+def _poll_one(instance: AdminClient, upstream: str, key: str) -> Poll:
+    data = instance.get(api.Backend, backend_path(upstream, key), view="cluster")
+    uses = [
+        _use(upstream, key, member, view) for member, view in data["members"].items() if "error" not in view
+    ]
+    return Poll(uses, data["unreachable"])
+
+
+def _poll_all(instance: AdminClient, upstream: str, keys: Sequence[str]) -> Poll:
+    path = api_path("v1", "upstreams", upstream)
+    data = instance.get(api.Upstream, path, view="cluster", instance=ALL_INSTANCES)
+    leaving = {each["address"]: each["in_flight"] for each in data["leaving"]}
+    uses = []
+    for key in keys:
+        for member, seen in data["members"].items():
+            if "error" not in seen:
+                view: api.BackendView = {**seen["backends"].get(key, {}), "revision": seen["revision"]}
+                uses.append(_use(upstream, key, member, view))
+        if key in leaving:  # Its lease has ended, or a deploy has removed it, during the wait.
+            uses.append(_use(upstream, key, "the instances", {"in_flight": leaving[key]}))
+    return Poll(uses, data["unreachable"])
+
+
+def _use(upstream: str, key: str, member: str, view: api.BackendView) -> Use:
+    if "draining" in view:  # Its other endpoints stay in service.
+        view = {**view, "in_flight": view["draining"]}
+    return Use(upstream, f"{upstream} {key}", member, view)
 
 
 def wait_drained(subject: str, revision: int, poll: Callable[[AdminClient], Poll]) -> None:
