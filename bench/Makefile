@@ -95,7 +95,7 @@ failover: $(VENV)/.installed-dev test-packages ## Measure how quickly keepalived
 features: compiled bench-packages ## Compare fixed responses, plugins and the cache with nginx and HAProxy (about a minute)
 	$(BIN)/python bench/proxying/features.py $(BUILDS) $(OPTIONS)
 
-growth: compiled bench-packages ## Measure the cost of many backends, sites, routes and workers, compared with BASE (about 5 minutes)
+growth: compiled bench-packages ## Measure the cost of many backends, sites, routes and workers, compared with BASE (about 8 minutes)
 	$(BIN)/python bench/control_plane/growth.py $(BUILDS) $(OPTIONS)
 
 large-machines: compiled bench-packages ## Measure many workers, 10,000 health checks and tracing (about 10 minutes)

@@ -1,7 +1,7 @@
 """
 Measure how Accord's cost grows with its backends, sites, routes and workers.
 
-    python bench/control_plane/growth.py --lb out/compiled/venv/bin/lb --also base=old/bin/lb  # 5 minutes
+    python bench/control_plane/growth.py --lb out/compiled/venv/bin/lb --also base=old/bin/lb  # 8 minutes
     python bench/control_plane/growth.py --rows api-backend-sites,api-change-sites --sites 200
 
 The fixtures are those of `proxying/features.py`. bench/README.md explains the rows.
@@ -24,7 +24,7 @@ from proxying.edge import compare_builds, format_ratio, format_target, row_parse
 from proxying.edge_traffic.testbed import Samples
 from proxying.feature_rows.configs import start_backend
 
-from control_plane.growth_rows import large_configs, typical_site
+from control_plane.growth_rows import large_configs, operations, typical_site
 from control_plane.growth_rows.instances import Instances, Results
 
 BASE = "base"  # The name of the build to which the rows without a reference compare.
@@ -49,6 +49,17 @@ ROWS = {
         "An idle worker with {backends:,} backends: ms per second", 0.4, large_configs.measure
     ),
     "idle-worker-sites": Row("The same with {sites:,} sites: ms per second", 0.4, large_configs.measure),
+    "explain-api": Row("POST /v1/explain with {backends:,} backends (with 10): ms", None, operations.measure),
+    "explain-command": Row("`lb explain`, likewise: ms", None, operations.measure),
+    "status-command": Row("`lb status`, likewise: ms", None, operations.measure),
+    "drain-api": Row("PATCH /v1/backends for one machine, likewise: ms", None, operations.measure),
+    "drain-command": Row("`lb backend drain --machine --wait`, likewise: ms", None, operations.measure),
+    "drain-zone": Row("PATCH /v1/backends for the zone of all backends: ms", None, operations.measure),
+    "request-failover": Row("A request that fails over from that zone: µs", 2, operations.measure),
+    "request-file-rules": Row("A new file under .htaccess and an inner site: µs", 2, operations.measure),
+    "request-queued": Row(
+        "A request while all backends are at their limit: µs", None, operations.measure_queue
+    ),
     "routes-of-one-site": Row(
         "`lb check` of {routes:,} routes in one site (100 in each site): ms", 2, large_configs.measure_routes
     ),
@@ -91,7 +102,7 @@ def table_header(arguments: argparse.Namespace, builds: list[str]) -> str:
 def parse_arguments() -> argparse.Namespace:
     """Read the command line."""
     parser = row_parser(__doc__ or "", ROWS, rounds=5)
-    parser.add_argument("--backends", type=int, default=5000, help="backends in the rows *-backends")
+    parser.add_argument("--backends", type=int, default=5000, help="backends in the large upstream")
     parser.add_argument("--sites", type=int, default=1000, help="sites in the rows *-sites")
     parser.add_argument("--routes", type=int, default=4000, help="routes in the row routes-of-one-site")
     parser.add_argument("--workers", type=int, default=16, help="workers in the row workers-memory")

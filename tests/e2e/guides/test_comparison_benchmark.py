@@ -144,7 +144,7 @@ def test_growth_benchmark_reports_every_row(tmp_path: Path) -> None:
 
     assert done.returncode == 0, done.stdout + done.stderr
     rows = re.findall(r"^\| ([\w-]+) \| [^|]+ \| [\d.]+ ", done.stdout, re.MULTILINE)
-    assert (len(rows), rows[0], rows[-1]) == (9, "api-backend-backends", "reload-plugin")
+    assert (len(rows), rows[0], rows[-1]) == (18, "api-backend-backends", "reload-plugin")
 
 
 @pytest.mark.long("runs a benchmark")
