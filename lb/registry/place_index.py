@@ -5,13 +5,12 @@ from ipaddress import ip_network
 from typing import Final
 
 from lb.model import HTTPS, State
-from lb.net.ip import parse_client_ip
+from lb.net.ip import pack_canonical_ip, parse_client_ip
 from lb.registry.table import Row
 from lb.registry.values import BackendEntry
 from lb.support.fast_dataclass import dataclass, replace
 from lb.support.host_port import split_host_port
 from lb.support.memo import memoise
-from lb.support.reclaim import shrinking_cache
 
 MACHINE: Final = "machine "  # The key of a place is one of these two, followed by an address or a name.
 ZONE: Final = "zone "
@@ -80,11 +79,13 @@ class PlaceIndex:
     def _find(self, address: str) -> str:
         if address.startswith("unix:"):
             return self._of_unix
-        host = _parse_host(address)
-        if isinstance(host, str):
-            key = MACHINE + host
+        host = split_host_port(address.removeprefix(HTTPS))[0]
+        try:
+            packed = pack_canonical_ip(host) or parse_client_ip(host).packed
+        except ValueError:
+            key = MACHINE + host.removesuffix(".")
             return key if key in self.rows and not self.rows[key].is_paused else ""
-        ip_version, number = host
+        ip_version, number = 4 if len(packed) == 4 else 6, int.from_bytes(packed)
         for (version, bits), prefixes in self._by_prefix.items():
             if version == ip_version and number >> bits in prefixes:
                 return prefixes[number >> bits]
@@ -139,17 +140,6 @@ class PlaceIndex:
         """Return why the endpoints in a place get no requests, with the operator's note."""
         note = self.rows[key].changed.by.note
         return f"{key} is out of service" + (f": {note}" if note else "")
-
-
-@shrinking_cache(KNOWN_ADDRESSES_MAX)  # Each drain makes new indexes, which look up every backend.
-def _parse_host(address: str) -> tuple[int, int] | str:
-    """Return the version and the number of an address's IP address, or else its host name."""
-    host = split_host_port(address.removeprefix(HTTPS))[0]
-    try:
-        ip = parse_client_ip(host)
-    except ValueError:
-        return host.removesuffix(".")
-    return ip.version, int(ip)
 
 
 def _is_ipv6(endpoint: str) -> bool:

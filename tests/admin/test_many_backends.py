@@ -74,8 +74,9 @@ def test_waiting_includes_a_backend_that_has_been_removed(many: AdminHarness) ->
     ]
 
 
-def test_a_second_drain_parses_no_address_again(many: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert run(many, "backend", "drain", "--machine", "10.0.0.7").exit_code == 0
+def test_a_drain_avoids_the_slow_steps_for_most_backends(
+    many: AdminHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     parsed = record_calls(monkeypatch, place_index, "parse_client_ip")
     checked = record_calls(monkeypatch, StatusReader, "checks_by_address")
 
