@@ -220,11 +220,12 @@ install_ghost() (
   touch ready
 )
 
-# The tests in tests/e2e/recipes use these, and docs/guides/recipes.md names their versions.
+# The tests in tests/e2e/recipes use these, and read their versions from this function.
 install_recipe_applications() {
   have micromamba || return 0
   from_conda gitea-1.25.5 gitea =1.25.5
   from_conda minio-2025.01.20 minio =2025.01.20 minio-server
+  from_conda vault-2.0.1 vault =2.0.1
   from_pypi home-assistant-2026.11.0 homeassistant==2026.11.0 home-assistant-frontend==20261028.4 aiohasupervisor==0.8.1
   from_pypi netbox-4.7.3 netbox==4.7.3
   from_pypi synapse-1.163.2 matrix-synapse==1.163.2

@@ -22,13 +22,14 @@ from threading import Thread
 from typing import Any
 from urllib.parse import quote
 
+import pycurl
 import pytest
 from soak.netns import isolate_thread_network
 from websockets.sync.client import connect
 
 from e2e.conftest import Make
 from e2e.php.browser import Browser, Page
-from e2e.recipes.guide import GUIDE, RECIPES, config_of, host_of
+from e2e.recipes.guide import RECIPES, certificate_file, config_of, config_with_servers, host_of
 from harness.daemons.daemon import ROOT, WAIT_TIMEOUT_S, ask, kill_process_group, until
 from harness.daemons.php_fpm import write_tree
 from harness.daemons.tcp_servers import Postgres, query, run, server_directory, wait_for_port
@@ -39,12 +40,14 @@ SETUP_TIMEOUT_S = 2400  # NetBox's database migrations take over 20 minutes on a
 START_TIMEOUT_S = 240
 
 pytestmark = [
-    pytest.mark.long("needs six applications and their databases"),
+    pytest.mark.long("needs seven applications and their databases"),
     pytest.mark.needs("root", "git", "git-lfs", "mariadbd", "redis-server"),
     pytest.mark.timeout(2 * SETUP_TIMEOUT_S),
 ]
 
-VERSIONS = dict(re.findall(r"\(#([a-z-]+)\) \| Version ([0-9.]+[0-9])", GUIDE))
+INSTALLER = (ROOT / "packaging/install_packages.sh").read_text()
+[INSTALL_COMMANDS] = re.findall(r"^install_recipe_applications\(\) \{(.*?)^\}", INSTALLER, re.M | re.S)
+VERSIONS = dict(re.findall(r"(?:from_\w+ |install_)([a-z-]+)[ -]([0-9.]+)", INSTALL_COMMANDS))
 PASSWORD = "tulip-anchor-41-violin"
 LARGE_FILE = random.Random(1).randbytes(6_000_000)
 
@@ -93,11 +96,14 @@ class Machine:
             return ask(int(port), ready, fields={"Host": host}).status < 400
 
         until(is_ready, self._log.read_text, START_TIMEOUT_S)
-        config = config_of(self._name, self.home.parent, f"127.0.0.1:{port}")
-        one = self._daemon(config.replace("{port}", "443"), workers=1)
+        return self.start_accord(config_of(self._name, self.home.parent, f"127.0.0.1:{port}"), host)
+
+    def start_accord(self, config: str, host: str, port: int = 443) -> Browser:
+        """Start Accord with its listener on `port`, and return a client of `host`."""
+        one = self._daemon(config.replace("{port}", str(port)), f"accord-{port}", workers=1)
         one.launch("-B")  # With an option, it is started by this thread, and so in its namespace.
         one.ready()
-        return self.stack.enter_context(closing(Browser(host, 443, self.ca)))
+        return self.stack.enter_context(closing(Browser(host, port, self.ca)))
 
 
 class TunnelToAccord(StreamRequestHandler):
@@ -334,6 +340,71 @@ def check_synapse(machine: Machine) -> None:
     assert browser.get(f"/_matrix/client/v1/media/download/{media}", as_ann).body == LARGE_FILE
 
 
+def start_vault_server(machine: Machine, address: str) -> Callable[..., Any]:
+    """Start a sealed server that joins the one at 127.0.0.5, and return a function that calls its API."""
+    pem, data = str(certificate_file(machine.home)), machine.home / address
+    data.mkdir()
+    first = {
+        "leader_api_addr": "https://127.0.0.5:8200",
+        "leader_ca_cert_file": str(machine.ca),
+        "leader_tls_servername": "vault.example.com",
+    }
+    settings = {
+        "api_addr": "https://vault.example.com:8200",
+        "cluster_addr": f"https://{address}:8201",
+        "disable_mlock": True,
+        "listener": {"tcp": {"address": f"{address}:8200", "tls_cert_file": pem, "tls_key_file": pem}},
+        "storage": {"raft": {"path": str(data), "retry_join": [first]}},
+    }
+    (data / "vault.json").write_text(json.dumps(settings))
+    machine.start("vault", "server", f"-config={data}/vault.json")
+    browser = machine.stack.enter_context(closing(Browser("vault.example.com", 8200, machine.ca)))
+
+    def post(path: str, body: Any) -> Any:
+        return browser.send("POST", path, json.dumps(body).encode(), CONNECT_TO=[f"::{address}:"]).json()
+
+    until(lambda: socket.create_connection((address, 8200)).close() is None, "it listens", START_TIMEOUT_S)
+    return post
+
+
+def check_vault(machine: Machine) -> None:
+    addresses = ["127.0.0.5", "127.0.0.6", "127.0.0.7"]
+    servers = [start_vault_server(machine, each) for each in addresses]
+    keys = servers[0]("/v1/sys/init", {"secret_shares": 1, "secret_threshold": 1})
+    as_root, key = [f"X-Vault-Token: {keys['root_token']}"], {"key": keys["keys"][0]}
+    until(
+        lambda: all(each("/v1/sys/unseal", key).get("sealed") is False for each in servers),
+        "all servers have joined",
+        START_TIMEOUT_S,
+    )
+    backends = [f"{each}:8200" for each in addresses]
+    browsers = [
+        machine.start_accord(config_with_servers(table, machine.home, backends), "vault.example.com", port)
+        for table, port in (("listener.vault", 8200), ("site.vault", 443))
+    ]
+
+    def active_server() -> str | None:
+        """Return the active server's address, if both recipes lead to it."""
+        with suppress(pycurl.error, ValueError):  # A failover resets the relayed connections.
+            reports = [each.get("/v1/sys/leader").json() for each in browsers]
+            if all(each.get("is_self") for each in reports):
+                return str(reports[0]["leader_cluster_address"])
+        return None
+
+    def voters() -> int:
+        return len(browsers[0].get("/v1/sys/storage/raft/autopilot/state", as_root).json()["data"]["voters"])
+
+    first = until(active_server, "both recipes lead to the active server")
+    call(browsers[0], "POST", "/v1/sys/mounts/secret", {"type": "kv"}, as_root)
+    call(browsers[1], "POST", "/v1/secret/shop", {"password": PASSWORD}, as_root)
+    until(lambda: voters() == 3, "the standbys can take over", START_TIMEOUT_S)
+    call(browsers[1], "POST", "/v1/sys/step-down", {}, as_root)
+    until(lambda: active_server() not in (None, first), "both recipes lead to another server")
+    for each in browsers:
+        assert each.get("/v1/secret/shop", as_root).json()["data"] == {"password": PASSWORD}
+        assert each.send("LIST", "/v1/secret/", headers=as_root).json()["data"] == {"keys": ["shop"]}
+
+
 CHECKS: dict[str, Callable[[Machine], None]] = {
     "ghost": check_ghost,
     "gitea": check_gitea,
@@ -341,10 +412,11 @@ CHECKS: dict[str, Callable[[Machine], None]] = {
     "minio": check_minio,
     "netbox": check_netbox,
     "synapse": check_synapse,
+    "vault": check_vault,
 }
 
 
 @pytest.mark.parametrize("name", sorted({*CHECKS, *VERSIONS}))
-def test_recipe_with_the_version_that_the_guide_names(daemon: Make, tmp_path: Path, name: str) -> None:
+def test_recipe_with_the_application(daemon: Make, tmp_path: Path, name: str) -> None:
     with ThreadPoolExecutor(1, initializer=isolate_thread_network) as namespace, ExitStack() as stack:
         namespace.submit(CHECKS[name], Machine(name, tmp_path, daemon, stack)).result()
