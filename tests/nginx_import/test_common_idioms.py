@@ -136,6 +136,53 @@ def test_query_that_nginx_drops_for_a_fallback_script_is_listed(query, is_listed
     assert ("which nginx drops" in result.text) == is_listed
 
 
+FRONT = f"location / {{ try_files $uri $uri/ /index.php?$args; }} location ~ ^/index[.]php(/|$) {{ {PHP} }}"
+NO_SCRIPTS = r"location ~ \.php$ { return 404; }"
+
+
+@pytest.mark.parametrize(
+    ("rules", "is_listed"),
+    [
+        (NO_SCRIPTS, True),
+        (r"location ~* ^.+\.php(/|$) { deny all; }", True),
+        (rf"location ~ \.css$ {{ }} location ~ /\. {{ deny all; }} {NO_SCRIPTS}", True),
+        (f"location ^~ /api/ {{ {APP} }} {NO_SCRIPTS}", True),
+        ("", False),
+        (r"location ~ ^/[a-z]*\.php$ { return 404; }", False),
+        (r"location ~ \.php$ { return 302 /; }", False),
+        (r"location ~ \.php$ { if ($request_method = POST) { return 403; } }", False),
+        (f"location = /old/index.php {{ {APP} }} {NO_SCRIPTS}", False),
+        (f"location ^~ /old/index {{ {APP} }} {NO_SCRIPTS}", False),
+        (rf"location ~ ^/old/.*\.php$ {{ {PHP.replace('9000', '9001')} }} {NO_SCRIPTS}", False),
+        (rf"location ~ ^/old/.*\.php$ {{ root /srv/b; {PHP} }} {NO_SCRIPTS}", False),
+        (f"rewrite ^/old/.*php$ /new permanent; {NO_SCRIPTS}", False),
+    ],
+)
+def test_index_scripts_are_listed_for_their_refusal_only_if_none_can_avoid_it(rules, is_listed):
+    result = imported(f"index index.php; {FRONT} {rules}")
+    assert not result.closes_routes, result.text
+    assert has_table(result, scripts=r"~/index\.php$") == is_listed, result.text
+
+
+@pytest.mark.parametrize(("query", "is_listed"), [("?$query_string", True), ("$is_args$args", False)])
+def test_question_mark_before_an_empty_query_is_listed(query, is_listed):
+    result = imported(f"location / {{ set $suffix {query}; proxy_pass http://127.0.0.1:8000/a$suffix; }}")
+    assert ("no question mark" in result.text) == is_listed
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "location / { try_files _ @web; } location @web { SEARCH } location ~ [.]html$ { expires 1d; }",
+        "location / { SEARCH if ($uri ~ [.]html$) { expires 1d; } }",
+    ],
+)
+def test_other_caching_of_an_index_page_next_to_scripts_is_listed(body):
+    search = "try_files $uri $uri/ /index.php?$args;"
+    result = imported(f"index index.php index.html; {SCRIPTS} {body.replace('SEARCH', search)}")
+    assert "gets its page without these headers" in result.text
+
+
 def test_index_script_that_a_named_location_does_not_run_is_listed():
     named = "location @web { try_files $uri $uri/ /index.php?$args; }"
     result = imported(f"index index.php; location / {{ try_files /nonexistent @web; }} {named} {SCRIPTS}")

@@ -113,6 +113,12 @@ def matches_all_below(pattern: str, start: str) -> bool:
     return matches_all_from("~" + (_ANY_REST.sub("", pattern) or "^"), start)
 
 
+def matches_all_ending(pattern: str, end: str) -> bool:
+    """Whether an expression is known to match every path that ends with `end`."""
+    body = re.sub(r"^\^(?=\.[*+])", "", pattern.removeprefix(IGNORE_CASE))
+    return {"^", r"\A"}.isdisjoint(split_tokens(body)) and compile_regex(pattern).matches(end)
+
+
 def may_match_below(pattern: str, start: str) -> bool:
     """Whether an expression may match a path that begins with `start`."""
     own = literal_start(pattern)

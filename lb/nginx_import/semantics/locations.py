@@ -9,6 +9,7 @@ import re
 from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final
+from urllib.parse import quote
 
 from lb.http.regex import compile_regex
 from lb.nginx_import.semantics import expressions
@@ -41,6 +42,13 @@ class PathSet:
     def start(self) -> str:
         """The text with which all of the paths begin."""
         return expressions.literal_start(self.text) if self.kind is PathKind.EXPRESSION else self.text
+
+    @property
+    def pattern(self) -> str:
+        """The paths in Accord's syntax, including the excluded ones."""
+        if self.kind is PathKind.EXACT:
+            return "=" + quote(self.text, safe="/~@+!$&'()*,;=:")
+        return "~" + self.text if self.kind is PathKind.EXPRESSION else "~^" + expressions.escape(self.text)
 
     @property
     def is_everything(self) -> bool:

@@ -406,6 +406,7 @@ class ServerRules:
         pattern = expressions.to_re2(directive, source)
         is_redirect = flag in ("permanent", "redirect") or _URL.match(replacement) is not None
         is_certain = True
+        state.variables.forget_captures()  # nginx does so even if the expression does not match.
         try:
             if not state.variables.path_matches(directive, pattern):
                 return _Flow.CONTINUE
@@ -425,6 +426,7 @@ class ServerRules:
             state.answer = answer
             return _Flow.STOP
         state.redirects.append(answer._replace(only_if=pattern))
+        state.variables.forget_captures()
         return _Flow.CONTINUE
 
 

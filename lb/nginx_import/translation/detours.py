@@ -2,7 +2,7 @@
 Closes the detours that Accord would otherwise offer around a rule of nginx.
 
 Accord serves a page under several URLs, and withholds it if its own URL leads to a backend or a fixed
-response. It answers 400 if a cookie or parameter in another letter case would avoid a refusal, and reach a
+response. It returns 400 if a cookie or parameter in another letter case would avoid a refusal, and reach a
 backend or a file. This module deals with the remaining cases.
 """
 
@@ -68,7 +68,30 @@ def withholding_pages(
     if not any("files" in x.settings and _takes_over(paths, handling, x) for x in around):
         return handling
     report.changed(source, "its ip_filter admits everyone, but withholds these pages at their other URLs")
-    return replace(handling, guards=[*handling.guards, {"use": "ip_filter", "allow": list(EVERYONE)}])
+    return replace(handling, guards=[*handling.guards, _admitting_everyone()])
+
+
+def _admitting_everyone() -> Table:
+    return {"use": "ip_filter", "allow": list(EVERYONE)}
+
+
+def directory_of_withheld_pages(handlings: list[Handling]) -> str:
+    """Return the directory of pages whose only rule is the filter of `withholding_pages`, or else ""."""
+    directories = {str(each.settings.get("files", "")) for each in handlings}
+    are_public = all(each.plugins == [*each.decorations, _admitting_everyone()] for each in handlings)
+    return directories.pop() if are_public and len(directories) == 1 else ""
+
+
+def exposing_pages(pages: PathSet, directory: str, paths: PathSet, handling: Handling) -> Handling:
+    """Let the handling of `paths` serve `pages` as its indexes and its fallback, if it has their files."""
+    if handling.settings.get("files") != directory or _changes_path(handling):
+        return handling
+    fallback = handling.settings.get("fallback")
+    is_fallback = fallback and PathSet(PathKind.EXACT, fallback).is_within(pages)
+    if not is_fallback and pages.is_within(paths) is False:
+        return handling
+    exposes = [*handling.settings.get("exposes", ()), pages.pattern]
+    return replace(handling, settings=handling.settings | {"exposes": exposes})
 
 
 def _takes_over(paths: PathSet, handling: Handling, around: Handling) -> bool:

@@ -41,6 +41,7 @@ class Handling:
     rewrites: list[Table] = field(default_factory=list)
     closed_by: UntranslatableError | None = field(default=None, compare=False)
     rule: Directive | None = field(default=None, compare=False)  # The directive that gives a fixed response.
+    skips_index_scripts: bool = field(default=False, compare=False)  # See `Plan`.
 
     @property
     def plugins(self) -> list[Table]:

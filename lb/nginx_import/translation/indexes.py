@@ -16,7 +16,7 @@ from lb.nginx_import.translation.plans import Plan, Planner
 
 _PAGE: Final = "index.html"
 _SCRIPT: Final = "index.php"
-_ANY_INDEX_SCRIPT: Final = r"~/index\.php$"
+ANY_INDEX_SCRIPT: Final = r"~/index\.php$"
 _ERRORS_GET_PAGE_HEADERS: Final = "its errors get the headers of its index page"
 
 
@@ -40,11 +40,7 @@ def with_index(planner: Planner, state: Processing, plan: Plan, search: FileSear
         plan = _with_page_rules(planner, state, plan)
     if search.has_page_in_place:
         return plan
-    return (
-        _with_page_headers(planner, state, plan)
-        if _PAGE in names and plan.files and not state.jumps
-        else plan
-    )
+    return _with_page_headers(planner, state, plan) if _PAGE in names and plan.files else plan
 
 
 def _with_page_rules(planner: Planner, state: Processing, plan: Plan) -> Plan:
@@ -93,13 +89,13 @@ def _with_page_headers(planner: Planner, state: Processing, plan: Plan) -> Plan:
 
 
 def _page_location(planner: Planner, state: Processing, path: str) -> Processing | None:
-    """Return what happens to the request for an index page, if another location serves it as a file."""
+    """Return what happens to the request for an index page, if it is served as a file."""
     try:
         page = planner.rules.redirect_internally(state, state.location, path)
     except UntranslatableError:
         return None  # That location is closed, so Accord withholds the page.
     is_file = not (page.answer or page.changes or page.location.find(*PASSES))
-    return page if is_file and page.location is not state.location else None
+    return page if is_file else None
 
 
 def _with_index_scripts(planner: Planner, state: Processing, plan: Plan) -> Plan:
@@ -118,9 +114,10 @@ def _with_index_scripts(planner: Planner, state: Processing, plan: Plan) -> Plan
         if not (plan.scripts and is_same_pool and all(each in plan.guards for each in index.guards)):
             return plan
         if path == any_directory:
-            return plan.running((_ANY_INDEX_SCRIPT,))
-        return plan.running(tuple(dict.fromkeys((*plan.scripts.patterns, f"={path}"))))
-    return plan
+            return plan.running((ANY_INDEX_SCRIPT,))
+        plan = plan.running(tuple(dict.fromkeys((*plan.scripts.patterns, f"={path}"))))
+        break
+    return replace(plan, skips_index_scripts=plan.scripts is not None)
 
 
 def _index_script(planner: Planner, state: Processing, path: str) -> Plan | None:

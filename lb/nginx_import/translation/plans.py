@@ -71,6 +71,7 @@ class Plan:
         fallback: The page or the script for the paths that name no file.
         exposes: The paths that the route may reach although clients cannot request them.
         rule: The directive that gives the `response`.
+        skips_index_scripts: nginx looks for the `index.php` of each directory, but `scripts` omits those.
     """
 
     response: FixedResponse | None = None
@@ -85,6 +86,7 @@ class Plan:
     guards: tuple[Table, ...] = ()
     rewrites: tuple[Table, ...] = ()
     rule: Directive | None = None
+    skips_index_scripts: bool = False
 
     @property
     def scripts(self) -> Scripts | None:
@@ -111,6 +113,7 @@ class Plan:
             guards=self._guards(),
             rewrites=self._rewrites(),
             rule=self.rule,
+            skips_index_scripts=self.skips_index_scripts,
         )
 
     def _guards(self) -> list[Table]:

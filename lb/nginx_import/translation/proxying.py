@@ -8,7 +8,16 @@ from lb.nginx_import.semantics.expressions import group_starts_with_slash
 from lb.nginx_import.semantics.locations import split_location
 from lb.nginx_import.semantics.processing import Processing, ServerRules
 from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
-from lb.nginx_import.semantics.values import Capture, Part, Value, Variable, join, leading_text, literal
+from lb.nginx_import.semantics.values import (
+    Capture,
+    Part,
+    Value,
+    Variable,
+    join,
+    leading_text,
+    literal,
+    split_query,
+)
 from lb.nginx_import.syntax.tree import Directive
 from lb.nginx_import.translation.backend_tls import backend_tls
 from lb.nginx_import.translation.drafts import PoolDraft, Table, without_empty
@@ -53,6 +62,8 @@ def translate_proxy(rules: ServerRules, state: Processing, directive: Directive,
     uri, rewrites = join((url[3] or "", *rest)), plan.rewrites
     if "$" in directive.args[0]:
         rewrites = _replace_uri(state, directive, uri, rewrites)
+        if split_query(uri)[1] == (Variable("args"),) and Variable("is_args") not in uri:
+            report.changed(directive, "if the query is empty, the backend gets no question mark")
         report_resolver(state.scope, "" if pool.name else address, report)
     elif plugin := _replace_location(state, directive, leading_text(uri)):
         # nginx leaves the path of a redirect that a backend builds from the client's host as it is.

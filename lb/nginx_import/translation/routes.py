@@ -1,10 +1,10 @@
 """Translates the locations of a server into routes that Accord tries in the same order."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Final, NamedTuple
-from urllib.parse import quote
 
 from lb.config.checks.pattern_edges import are_disjoint
 from lb.config.checks.route_overlap import paths_overlap
@@ -15,11 +15,17 @@ from lb.nginx_import.semantics.processing import ServerRules
 from lb.nginx_import.semantics.report import ImportReport, UntranslatableError
 from lb.nginx_import.semantics.requests import Origin, RequestClass
 from lb.nginx_import.syntax.tree import Directive
-from lb.nginx_import.translation.detours import with_any_letter_case, withholding_pages
+from lb.nginx_import.translation.detours import (
+    directory_of_withheld_pages,
+    exposing_pages,
+    with_any_letter_case,
+    withholding_pages,
+)
 from lb.nginx_import.translation.downloads import with_downloads
 from lb.nginx_import.translation.drafts import Handling, RouteDraft, closed_handling
 from lb.nginx_import.translation.handling import HandlingTranslator
 from lb.nginx_import.translation.header_filters import header_filters
+from lb.nginx_import.translation.refused_indexes import Rule, with_refused_indexes
 from lb.nginx_import.translation.variants import Variant, find_variants
 
 _PLAIN_PATH: Final = re.compile(r"(?:/(?!\.\.?(?:/|\Z))[\w.~@+-]+)*/?", re.ASCII)
@@ -32,6 +38,14 @@ class _Section(NamedTuple):
     source: Directive
     variants: list[Variant]
 
+    @property
+    def handlings(self) -> list[Handling]:
+        return [each.handling for each in self.variants]
+
+    def changed(self, change: Callable[[Handling], Handling]) -> _Section:
+        """Return this section with the result of `change` for each handling."""
+        return self._replace(variants=[x._replace(handling=change(x.handling)) for x in self.variants])
+
 
 def translate_routes(rules: ServerRules, origin: Origin) -> list[RouteDraft]:
     """Return the routes of a server. Raises UntranslatableError if none of its requests can be translated."""
@@ -39,6 +53,7 @@ def translate_routes(rules: ServerRules, origin: Origin) -> list[RouteDraft]:
     sections = _Sections(rules, origin, translator).find()
     directories = [each for each in sections if each.paths.kind is PathKind.PREFIX]
     sections = [_without_detours(each, directories, rules.report) for each in sections]
+    sections = _with_refused_indexes(_with_own_pages(sections))
     exact = {each.paths.text for each in sections if each.paths.kind is PathKind.EXACT}
     ranked: dict[str, _Section] = {}
     earlier: list[PathSet] = []  # Those that have become expressions.
@@ -57,20 +72,38 @@ def translate_routes(rules: ServerRules, origin: Origin) -> list[RouteDraft]:
 
 
 def _without_detours(section: _Section, directories: list[_Section], report: ImportReport) -> _Section:
-    variants = with_any_letter_case(section.variants, section.source, report)
+    section = section._replace(variants=with_any_letter_case(section.variants, section.source, report))
     if section.paths.kind is PathKind.PREFIX or not expressions.may_single_out_pages(section.paths.text):
-        return section._replace(variants=variants)
+        return section
     owners = [each for each in directories if section.paths.is_within(each.paths) is not False]
     owners = owners[:1] if section.paths.kind is PathKind.EXACT else owners
-    around = [variant.handling for each in owners for variant in each.variants]
-    return section._replace(
-        variants=[
-            each._replace(
-                handling=withholding_pages(section.paths, each.handling, around, section.source, report)
-            )
-            for each in variants
+    around = [handling for each in owners for handling in each.handlings]
+    return section.changed(lambda x: withholding_pages(section.paths, x, around, section.source, report))
+
+
+def _with_own_pages(sections: list[_Section]) -> list[_Section]:
+    """Let the routes that have the same directory as some withheld pages still serve them."""
+    result = sections
+    for index, pages in enumerate(sections):
+        directory = directory_of_withheld_pages(pages.handlings)
+        if not directory or any(pages.paths.is_within(each.paths) for each in sections[:index]):
+            continue  # `exposes` would also waive the rules of such an earlier section.
+        result = [
+            each
+            if each.paths == pages.paths
+            else each.changed(partial(exposing_pages, pages.paths, directory, each.paths))
+            for each in result
         ]
-    )
+    return result
+
+
+def _with_refused_indexes(sections: list[_Section]) -> list[_Section]:
+    result: list[_Section] = []
+    earlier: list[Rule] = []
+    for section in sections:
+        result.append(section.changed(partial(with_refused_indexes, earlier=earlier)))
+        earlier.append((section.paths, section.handlings))
+    return result
 
 
 class _Sections:
@@ -187,17 +220,15 @@ def _only_redirect(variants: list[Variant], block: Directive) -> list[Variant]:
 def _path_of(section: _Section, rules: ServerRules, exact: set[str], earlier: list[PathSet]) -> str:
     """Return the simplest form of Accord's `path` that keeps a section's paths and its rank."""
     paths = section.paths
-    if paths.kind is PathKind.EXPRESSION:
-        return "~" + paths.text
-    if paths.kind is PathKind.EXACT:
-        return "=" + quote(paths.text, safe="/~@+!$&'()*,;=:")
+    if paths.kind is not PathKind.PREFIX:
+        return paths.pattern
     if paths.is_everything:
         return "/"
     # Accord's prefixes outrank all expressions, match whole segments, and take `/a` along with `/a/`.
     bare = paths.text.removesuffix("/")
     may_be_prefix = rules.server not in rules.context.without_prefixes
     if may_be_prefix and bare != paths.text and _PLAIN_PATH.fullmatch(paths.text):
-        handlings = [each.handling for each in section.variants]
+        handlings = section.handlings
         owner = rules.locations.find_path(bare)
         gives_bare_path_nothing = all(
             each.refuses or (each.pool is None and "files" in each.settings) for each in handlings
@@ -211,7 +242,7 @@ def _path_of(section: _Section, rules: ServerRules, exact: set[str], earlier: li
             and all(_can_mount(each, bare) for each in handlings)
         ):
             return paths.text
-    return "~^" + expressions.escape(paths.text)
+    return paths.pattern
 
 
 def _can_mount(handling: Handling, prefix: str) -> bool:

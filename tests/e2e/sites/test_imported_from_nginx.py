@@ -175,6 +175,34 @@ def test_no_other_spelling_avoids_an_imported_rule(tmp_path, daemon):
     assert ask(port, "/open/", fields={"Cookie": "Banned=yes"}).status == 400
 
 
+FRONT_CONTROLLER = r"""
+server {
+    listen 127.0.0.1:PORT;
+    root FILES;
+    index index.php;
+    location / { try_files $uri $uri/ /index.php$is_args$args; }
+    location ~ ^/index\.php(/|$) { include fastcgi.conf; fastcgi_pass 127.0.0.1:UNUSED; internal; }
+    location ~ \.php$ { return 404; }
+}
+"""
+
+
+def test_a_directory_with_a_refused_index_script_stays_refused(tmp_path, daemon):
+    port, unused = free_ports(2)
+    for name in ("index.php", "tool/index.php", "images/a.png"):
+        (tmp_path / "files" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "files" / name).write_text(name)
+    server = FRONT_CONTROLLER.replace("FILES", f"{tmp_path}/files").replace("UNUSED", str(unused))
+    result = import_config(parse_config(server.replace("PORT", str(port)), "site.conf"))
+    assert not result.closes_routes, result.text
+    daemon(result.text, workers=1).start()
+
+    detours = ["/tool/", "/tool//", "/%74ool/", "/tool/index.php", "/tool/index.php/a", "/a/../tool/"]
+    assert {ask(port, each, method).status for each in detours for method in ("GET", "POST")} == {403, 404}
+    # No backend listens, so a request that gets as far as a script fails.
+    assert {ask(port, each).status for each in ("/", "/shop/", "/images/", "/tool/a/")} <= {502, 503}
+
+
 HANDLING = """
 upstream app { server 127.0.0.1:BACKEND; }
 server {

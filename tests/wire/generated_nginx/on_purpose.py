@@ -65,9 +65,8 @@ def _directory_without_slash(evidence: Evidence, aspect: str) -> bool:
     old, new = evidence.old, evidence.new
     if _is_slash_redirect(evidence, old.status, old.location):
         is_static = not evidence.entered[-1].find("proxy_pass", "return")
-        if_missing = evidence.entered[-1].find("if")
-        is_fallback = _serves_as_at(evidence, evidence.path + "/missing") or (
-            new.forwarded is not None and any(each.find("proxy_pass") for each in if_missing)
+        is_fallback = _serves_as_at(evidence, evidence.path + "/missing") or _has_backend_of_fallback(
+            evidence
         )
         return is_static and (aspect != RESPONSE or new.is_refusal or is_fallback)
     if (evidence.lacks_file or old.is_refusal) and _is_slash_redirect(evidence, new.status, new.location):
@@ -78,6 +77,15 @@ def _directory_without_slash(evidence: Evidence, aspect: str) -> bool:
     if is_taken and new.is_served and not old.is_refusal:
         return _serves_as_at(evidence, evidence.path + "/missing")
     return is_taken and (new.is_refusal or _is_slash_redirect(evidence, new.status, new.location))
+
+
+def _has_backend_of_fallback(evidence: Evidence) -> bool:
+    """Whether Accord has forwarded the request as its location does for a missing file."""
+    location = evidence.entered[-1]
+    names = {each.args[-1] for each in location.find("try_files")}
+    named = (each for each in evidence.server.find("location") if each.args[0] in names)
+    has_backend = any(each.find("proxy_pass") for each in (*location.find("if"), *named))
+    return has_backend and evidence.new.forwarded is not None
 
 
 def _is_slash_redirect(evidence: Evidence, status: int, location: str) -> bool:
@@ -102,6 +110,14 @@ def _wider_protection(evidence: Evidence, aspect: str) -> bool:
     if path != path.lower() and evidence.internal_locations(path.lower()):
         return evidence.new.is_refusal  # A rewrite can keep the lower-case path away from that location.
     return evidence.new.is_refusal and any(_is_protected(evidence, each) for each in spellings - {"", path})
+
+
+@_excuse("that matches a protected prefix only in other letter case")
+def _protected_prefix(evidence: Evidence, _: str) -> bool:
+    path = evidence.path
+    prefixes = (x.args[-1] for x in evidence.server.walk() if x.name == "location" and x.args[0] != "=")
+    matching = (each for each in prefixes if path.lower().startswith(each) and not path.startswith(each))
+    return evidence.new.is_refusal and any(_is_protected(evidence, each + "other") for each in matching)
 
 
 def _is_protected(evidence: Evidence, path: str) -> bool:
@@ -268,7 +284,9 @@ def _page_without_extension(evidence: Evidence, _: str) -> bool:
 @_excuse("an index or the fallback for a directory")
 def _index_of_directory(evidence: Evidence, _: str) -> bool:
     is_directory = evidence.path.endswith("/") or evidence.trace.uri.endswith("/")
-    paths = (f"{evidence.path.rstrip('/')}/{each}" for each in ("index.html", "missing"))
+    paths = [f"{evidence.path.rstrip('/')}/{each}" for each in ("index.html", "missing")]
+    if evidence.trace.uri.endswith("/"):  # A rewrite may have led to the directory.
+        paths.append(evidence.trace.uri + "index.html")
     return is_directory and evidence.lacks_file and any(_serves_as_at(evidence, each) for each in paths)
 
 
@@ -286,7 +304,7 @@ def _post_for_file(evidence: Evidence, _: str) -> bool:
         return False
     missing = evidence.at(evidence.path + ".missing", "POST")
     own, other = ({x for x in each.before_fallback if x.name == "location"} for each in (evidence, missing))
-    if own != other:  # The location is only for this file.
+    if not own <= other:  # The location is only for this file.
         return evidence.new.forwarded is not None
     return missing.old.kind == evidence.new.kind
 

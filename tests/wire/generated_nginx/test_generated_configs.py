@@ -12,6 +12,10 @@ pytestmark = pytest.mark.needs("nginx")
 APP = f"proxy_pass http://{BACKENDS[0]}"
 LOGIN = "auth_basic Staff; auth_basic_user_file /srv/users;"
 NAMED = f"location @app {{ {APP}; }}"
+PAGES = (
+    "location / { try_files $uri $uri/ /index.html; } location /media/ { root /srv/other; }"
+    " location ~ [.]html$ { }"
+)
 CASES = {
     "the index of an exact location is refused": ("location / { deny all; } location = / { }", "/", SAME),
     "the index of an exact location needs a login": (
@@ -144,6 +148,14 @@ CASES = {
         "/",
         "on purpose: A URL with the same file or backend path as a protected one",
     ),
+    "a rewrite that does not match discards the groups of its location": (
+        f"location ~ ^/app/(.*)$ {{ rewrite ^/media/ /docs/ redirect; {APP}/inner/$1; }}",
+        "/app/7",
+        CLOSED,
+    ),
+    "pages that are withheld from another directory remain the fallback": (PAGES, "/missing", SAME),
+    "pages that are withheld from another directory remain the indexes": (PAGES, "/docs/", SAME),
+    "pages of another directory are withheld": (PAGES, "/media/page", SAME),
     "files and their backend share one Cache-Control": (
         f"add_header Cache-Control public; location / {{ try_files $uri @app; }} location @app {{ {APP}; }}",
         "/a.txt",
