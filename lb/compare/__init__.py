@@ -1,1 +1,1 @@
-"""`lb compare`: finds the requests that two proxies answer differently. Only `client` does I/O."""
+"""`lb compare`: finds the requests that two proxies handle differently. Only `client` does I/O."""

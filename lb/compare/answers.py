@@ -23,7 +23,7 @@ class Failure(StrEnum):
 
 
 class ProxyAnswer(NamedTuple):
-    """A response. `is_denied` is true if the proxy says that it has refused the request itself."""
+    """A response. `is_denied` is true if the proxy reports that it has refused the request itself."""
 
     status: int | Failure
     location: str = ""
@@ -43,7 +43,7 @@ class ProxyAnswer(NamedTuple):
 
     @property
     def is_refusal(self) -> bool:
-        """Whether a rule may have caused the answer."""
+        """Whether a rule may have caused the response."""
         is_client_error = isinstance(self.status, int) and 400 <= self.status < 500
         return is_client_error or self.status in (503, Failure.CLOSED, Failure.TLS)
 
@@ -58,7 +58,7 @@ class Trial(NamedTuple):
 
 def normalise(answer: ProxyAnswer, request: Request, trial: Trial) -> ProxyAnswer:
     """
-    Return the answer as it would be if both proxies listened on the default port.
+    Return the response as it would be if both proxies listened on the default port.
 
     Only a success keeps its `body`, because every proxy has its own pages for redirects and errors.
     """

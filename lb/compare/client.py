@@ -50,7 +50,7 @@ def parse_origin(text: str) -> Origin:
 
 
 class ProxyClient:
-    """Asks one proxy, with a new connection for each request, and at most `rate` of them per second."""
+    """Sends requests to one proxy, each on a new connection, and at most `rate` per second."""
 
     def __init__(self, origin: Origin, rate: float, verifying: ssl.SSLContext) -> None:
         self.origin = origin

@@ -1,8 +1,8 @@
 """
 Decides whether two proxies differ for one request.
 
-Many pages change by themselves. So if the first answers differ, both proxies are asked again in turn, and
-what varies between one proxy's own answers does not count.
+Many pages are dynamic. If the first responses differ, the request is therefore repeated on both proxies, and
+anything that varies between the responses of one proxy is ignored.
 """
 
 import operator
@@ -18,11 +18,10 @@ from lb.compare.headers import changed_names
 from lb.compare.requests import Request
 
 ROUNDS_MAX: Final = 3  # The third shows whether a page only alternates between backends.
-# If both proxies answer like this, the request has probably not reached the rule that it should test.
+# If both proxies return one of these, the request has probably not reached the rule that it should test.
 UNTESTED: Final = frozenset({429, 502, 504, *Failure}) - {Failure.CLOSED, Failure.TLS}
-BY_RULE: Final = frozenset(
-    {401, 403, Failure.CLOSED}
-)  # Neither a missing file nor a bad request causes these.
+# Neither a missing file nor a bad request causes these.
+BY_RULE: Final = frozenset({401, 403, Failure.CLOSED})
 MISSING_NAME: Final = "lb-compare-missing"
 PART_BYTES: Final = 64 * 1024
 _WORD: Final = re.compile(rb"[\w%+=\x80-\xff-]+")
@@ -50,7 +49,7 @@ HARMLESS: Final = frozenset({Kind.STRAY, Kind.FALLBACK, Kind.REFUSAL})  # A corr
 
 
 class Purpose(Enum):
-    """What nginx's config says about a request."""
+    """How nginx's config handles a request."""
 
     UNKNOWN = auto()
     REFUSED = auto()  # A rule refuses it.
@@ -58,7 +57,7 @@ class Purpose(Enum):
 
 
 class Difference(NamedTuple):
-    """A request, and a pair of answers that shows the difference."""
+    """A request, and a pair of responses that shows the difference."""
 
     kind: Kind
     request: Request
@@ -71,10 +70,10 @@ type AskBoth = Callable[[Request], tuple[ProxyAnswer, ProxyAnswer]]
 
 
 class Judge:
-    """Compares the answers of two proxies. `ask_both` returns the old and the new proxy's response."""
+    """Compares the responses of two proxies. `ask_both` returns the old and the new proxy's response."""
 
     def __init__(self, ask_both: AskBoth, trial: Trial) -> None:
-        self.reached: set[Request] = set()  # The old proxy served or redirected these, or asked for a login.
+        self.reached: set[Request] = set()  # The old proxy served or redirected these, or required a login.
         self.has_reached_new = False  # Whether the new proxy did so for any request.
         self._ask_both, self._trial = ask_both, trial
 
@@ -163,7 +162,7 @@ def _changed_headers(old: ProxyAnswer, new: ProxyAnswer) -> set[str]:
 def _response_difference(
     request: Request, old: Sequence[ProxyAnswer], new: Sequence[ProxyAnswer]
 ) -> Difference | None:
-    """Compare the answers that have the new proxy's first status."""
+    """Compare the responses that have the new proxy's first status."""
     status = new[0].status
     old, new = ([each for each in side if each.status == status] for side in (old, new))
     if not _is_noise([_text(each) for each in old], [_text(each) for each in new]):
@@ -179,7 +178,7 @@ def _response_difference(
 
 
 def _unexpected(old: Sequence[ProxyAnswer], new: Sequence[ProxyAnswer]) -> ProxyAnswer | None:
-    """Return a new answer with a status that the old proxy never gave, preferably a success."""
+    """Return a new response with a status that the old proxy never returned, preferably a success."""
     known = {each.status for each in old}
     found = (each for each in new if each.status not in known)
     return max(found, key=lambda each: each.is_served, default=None)
@@ -202,7 +201,7 @@ def _text(answer: ProxyAnswer) -> bytes:
 
 
 def _is_noise(old: Sequence[bytes], new: Sequence[bytes]) -> bool:
-    """Whether the texts of the two sides differ at most in words that change anyway."""
+    """Whether the texts of the two sides differ only by words that vary between requests."""
     if set(old) & set(new):
         return True
     if len(set(old)) < len(old) and len(set(new)) < len(new):

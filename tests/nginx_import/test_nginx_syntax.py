@@ -120,7 +120,7 @@ def test_a_dump_is_read_as_people_save_it(text):
 
 @pytest.mark.parametrize("end", ["root@web1:~# ", "[ann@web1 ~]$ exit\nlogout\n", "deny al"])
 def test_text_after_a_dump_is_named_as_the_cause(end):
-    with pytest.raises(NginxSyntaxError, match="the dump ends with text that is no directive"):
+    with pytest.raises(NginxSyntaxError, match="the dump ends with text that is not a directive"):
         parse_config(DUMP + end, "dump.txt")
 
 

@@ -23,7 +23,7 @@ from lb.model import Files, Listener, Route, Upstream, WorkerConfig
 
 
 class _ImaginedDisk:
-    """A `Disk` that has every file and script that is asked for, or none."""
+    """A `Disk` that has every file and script that is looked up, or none."""
 
     def __init__(self, *, is_full: bool) -> None:
         self._is_full = is_full
@@ -83,7 +83,7 @@ class DraftModel:
         if can_log_in:
             uses = tuple(each for each in uses if each.traits.access != "login")
         if any(each.traits.asks_service for each in uses):
-            return True  # A dry run cannot ask the service, which nginx relies on too.
+            return True  # A dry run cannot query the service, which nginx relies on too.
         job = dry_run_job(uses, self._config, to_plugin_request(request, result), routed.listener)
         return any(each["status"] for each in call_request_hooks(job).plugins)
 

@@ -104,7 +104,7 @@ class _Comparison:
         self.lost_servers.setdefault(server, sample.port)
 
     def _may_lack_site(self, port: NginxPort, server: Directive, host: str) -> bool:
-        """Whether nginx has no certificate for a name, or the report already says that the name is lost."""
+        """Whether nginx has no certificate for a name, or the report already states that the name is lost."""
         if port.scheme == "https" and not server.inherited("ssl_certificate"):
             return True
         if port.port.listen.directive in self._closed:

@@ -250,7 +250,7 @@ def _split_plugins(shared: list[Table], handling: Handling) -> tuple[list[int], 
 
 
 def _is_rule(plugin: Table) -> bool:
-    """Whether a plugin answers some requests itself, as the rules of a server do before any location."""
+    """Whether a plugin responds to some requests itself, as the rules of a server do before any location."""
     return plugin["use"] in ("header_filter", "redirect_map") or (
         plugin["use"] == "redirect" and "match" in plugin
     )

@@ -55,7 +55,7 @@ def _as_comment(text: str) -> str:
 
 
 def _pruned(value: Any) -> Any:
-    """Remove the settings that are None or empty, at any depth."""
+    """Remove each setting whose value is None or empty, at any depth."""
     if isinstance(value, dict):
         pruned = {key: _pruned(each) for key, each in value.items()}
         return {key: each for key, each in pruned.items() if each not in (None, [], {})}

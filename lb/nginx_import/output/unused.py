@@ -77,7 +77,7 @@ def _why_unreached(block: Directive, report: ImportReport) -> str:
 
 
 def _why_idle(directive: Directive, parent: Directive, report: ImportReport, closed: set[Directive]) -> str:
-    """Say why a directive has no effect on the requests that pass its block."""
+    """Return why a directive has no effect on the requests that pass its block."""
     if directive.name in ("if", "set", "rewrite", "return", "break"):
         return "an earlier rule takes all requests"
     within = [each for each in (parent, *parent.walk()) if each in report.reached and each not in closed]

@@ -23,7 +23,7 @@ class ClientSource(NamedTuple):
     has_proxy_protocol: bool = False
 
     def difference(self, block: Directive) -> str:
-        """Say why nginx may see another address in a block, or return "" if it sees the same."""
+        """Return why nginx may see another address in a block, or "" if it sees the same."""
         server = next(each for each in block.scopes() if each.name == "server")
         own, of_server = (trust_of(x, has_proxy_protocol=self.has_proxy_protocol) for x in (block, server))
         if of_server != self.trust:

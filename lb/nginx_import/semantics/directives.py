@@ -141,7 +141,7 @@ def _needless_values(name: str) -> str | None:
 
 @lru_cache(maxsize=_NAMES_CACHED_MAX)
 def advice_if_harmless(name: str) -> str:
-    """Return what to say about a directive whose loss opens nothing, or "" for any other."""
+    """Return the remark for a directive whose loss opens nothing, or "" for any other."""
     return next((advice for names, advice in _HARMLESS.items() if re.fullmatch(names, name)), "")
 
 
@@ -175,7 +175,7 @@ class UnknownDirectives:
 
 
 def reason_for_unknown(directive: Directive) -> str:
-    """Say why a directive that no list names is not translated."""
+    """Return why a directive that is in none of the lists is not translated."""
     if directive.name == "include":
         return "the file is missing here, and may have rules; import the output of nginx -T"
     if directive.name in ("uwsgi_pass", "scgi_pass"):

@@ -68,7 +68,7 @@ class ImportReport:
         self._add(Remark(Severity.CHANGED, directive, reason))
 
     def withdraw(self, directives: set[Directive]) -> None:
-        """Remove the remarks about some directives, except for those that say why something is closed."""
+        """Remove the remarks about some directives, except for those that explain why something is closed."""
         kept = (x for x in self._remarks if x.severity is Severity.CLOSED or x.directive not in directives)
         self._remarks = dict.fromkeys(kept)
 

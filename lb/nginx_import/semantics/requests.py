@@ -1,7 +1,7 @@
 """
-Describes a class of requests, and records what a server's rules ask about it.
+Describes a class of requests, and records which of its properties a server's rules test.
 
-The importer runs the rules once for each combination of the answers, instead of once for each request.
+The importer runs the rules once for each combination of test results, instead of once for each request.
 """
 
 from dataclasses import dataclass, field
@@ -47,7 +47,7 @@ class RequestClass:
     asked_methods: dict[str, None] = field(default_factory=dict)
 
     def passes(self, test: ValueTest) -> bool:
-        """Answer a test, and remember it."""
+        """Return the result of a test, and record the test."""
         self.asked_tests[test] = None
         return test in self.passed
 

@@ -30,7 +30,7 @@ class Listen(NamedTuple):
 
 
 def listens_of(server: Directive) -> list[Listen]:
-    """Return where a server listens, which is port 80 if it does not say."""
+    """Return where a server listens, which is port 80 by default."""
     implied = {"ssl"} if any(each.args == ("on",) for each in server.inherited("ssl")) else set()
     found = [
         Listen(*_split_address(each.args[0]), frozenset({*each.args[1:], *implied}), each)

@@ -58,7 +58,7 @@ _ARGUMENT_COUNTS: Final = {
 _RULES: Final = frozenset({"deny", "allow", "auth_basic", "auth_request", "internal"})
 _NO_END: Final = 'this directive has no end; add ";"'
 _TEXT_AFTER_DUMP: Final = (
-    "the dump ends with text that is no directive, such as a prompt;"
+    "the dump ends with text that is not a directive, such as a prompt;"
     " delete that text, or run nginx -T again if the dump is cut off"
 )
 

@@ -68,7 +68,7 @@ def address_rules(block: Directive) -> AddressRules:
 
 
 def translate_access(rules: ServerRules, state: Processing) -> list[Table] | None:
-    """Return the plugins that admit a request, or None if nobody is admitted."""
+    """Return the plugins that admit a request, or None if every client is refused."""
     directives = rules.report.take(state.scope, "allow", "deny")
     addresses = AddressRules((), (), "")
     if directives and directives[0].parent:
@@ -167,7 +167,7 @@ def _forward_auth(rules: ServerRules, state: Processing) -> list[Table]:
 
 
 def _check_headers(rules: ServerRules, block: Directive, address: str) -> Table:
-    """Return the settings that give the service the headers by which it may judge."""
+    """Return the settings that give the service the headers that its decision may depend on."""
     settings: Table = {"host": address}
     for header in rules.report.take(block, "proxy_set_header"):
         name, value = header.args[0].lower(), header.args[1]

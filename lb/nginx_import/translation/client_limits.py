@@ -84,7 +84,7 @@ def _most_generous(limit: _Limit, default: float, blocks: list[Directive], repor
 
 
 def report_default_timeouts(http: Directive, report: ImportReport) -> None:
-    """Say once that nginx's 60 seconds are not written into each listener and upstream."""
+    """Report once that nginx's 60 seconds are not written into each listener and upstream."""
     # A file with only servers has no line for the `http` block.
     if place := http if http.line else http.first("server"):
         advice = "such as those to connect to a backend and to read a request; see timeouts"

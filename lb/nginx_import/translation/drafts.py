@@ -65,7 +65,7 @@ def closed_handling(error: UntranslatableError) -> Handling:
 
 @dataclass(slots=True)
 class RouteDraft:
-    """A route. `path` has Accord's syntax, and `confirmations` has the keys that the loader asks for."""
+    """A route. `path` has Accord's syntax, and `confirmations` has the keys that the loader requires."""
 
     path: str
     handling: Handling
@@ -106,7 +106,7 @@ class SiteDraft:
     https_redirect: int = 0
 
     def close(self, error: UntranslatableError) -> None:
-        """Answer all requests with 503."""
+        """Return 503 for all requests."""
         self.routes = [RouteDraft("/", closed_handling(error), self.source)]
 
 

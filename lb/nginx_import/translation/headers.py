@@ -127,7 +127,7 @@ def response_rules(state: Processing, report: ImportReport) -> HeaderRules:
 
 
 def with_expiry(headers: HeaderRules, state: Processing, report: ImportReport) -> HeaderRules:
-    """Add the header of `expires`, for responses that are no files."""
+    """Add the header of `expires`, for responses that are not files."""
     value = cache_control(state, report)
     expiry = [ResponseHeader("Cache-Control", value, replaces=True)] if value else []
     return replace(headers, response=(*expiry, *headers.response))

@@ -57,7 +57,7 @@ class PortNames:
 
     def _add(self, server: Directive, report: ImportReport) -> None:
         for hosts in hosts_by_name(server):
-            # If either half of `.a.com` is taken, nginx ignores both, and lets nobody else have `a.com`.
+            # If either half of `.a.com` is taken, nginx ignores both, and no other server gets `a.com`.
             if self._taken.isdisjoint(hosts):
                 self.own.update(dict.fromkeys(hosts, server))
                 self._taken.update(hosts)
@@ -87,7 +87,7 @@ class PortNames:
 
 
 def _only_redirects(server: Directive) -> bool:
-    """Whether a server sends every client to HTTPS under the name that it asked for."""
+    """Whether a server sends every client to HTTPS under the name that it requested."""
     targets = (each.args[-1] for each in server.walk() if each.name == "return")
     has_content = any(each.name.endswith("_pass") for each in server.walk())
     return not has_content and any(re.match(r"https://\$(http_)?host\b", each) for each in targets)

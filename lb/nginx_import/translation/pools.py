@@ -99,7 +99,7 @@ def _share(server: Directive, option: str, settings: Table, own: Table, report: 
 
 
 def report_resolver(scope: Directive, address: str, report: ImportReport) -> None:
-    """List the `resolver` that nginx asks for an address while it runs."""
+    """List the `resolver` that nginx queries for an address at run time."""
     if re.match(r"(?!unix:)[\w.-]*[a-zA-Z]", address):
         for resolver in scope.inherited("resolver"):
             report.changed(resolver, "Accord asks the system's DNS servers, unless you set instance.resolver")

@@ -26,7 +26,7 @@ def fixed_response(state: Processing, answer: Answer, report: ImportReport) -> P
     has_other_query = any(split_query(each.target)[1] != (Variable("args"),) for each in state.changes)
     if has_other_query and Variable("args") in answer.text:
         raise UntranslatableError(answer.directive, "a redirect with a rewritten query has no translation")
-    # For a target with variables, the plugin answers all requests, but a route needs a destination.
+    # For a target with variables, the plugin responds to all requests, but a route needs a destination.
     location = text.removesuffix("?") if text else literal(split_query(answer.text)[0]) or "/"
     redirects = (redirect_plugin(answer, state.variables),) if text is None else ()
     response = FixedResponse(answer.status, location)

@@ -137,7 +137,7 @@ class _Sections:
         return sections
 
     def _server_patterns(self) -> tuple[dict[str, Directive], bool]:
-        """Return the server's own rules for paths, and whether it answers all other requests itself."""
+        """Return the server's own rules for paths, and whether it responds to all other requests itself."""
         patterns: dict[str, Directive] = {}
         answered: list[bool] = []
 
