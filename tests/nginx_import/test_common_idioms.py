@@ -164,6 +164,12 @@ def test_index_scripts_are_listed_for_their_refusal_only_if_none_can_avoid_it(ru
     assert has_table(result, scripts=r"~/index\.php$") == is_listed, result.text
 
 
+def test_index_scripts_are_not_listed_behind_a_closed_route():
+    result = imported(rf"index index.php; {FRONT} location ~ \.php$ {{ uwsgi_pass 127.0.0.1:9001; }}")
+    assert result.closes_routes
+    assert has_table(result, scripts="=/index.php"), result.text
+
+
 @pytest.mark.parametrize(("query", "is_listed"), [("?$query_string", True), ("$is_args$args", False)])
 def test_question_mark_before_an_empty_query_is_listed(query, is_listed):
     result = imported(f"location / {{ set $suffix {query}; proxy_pass http://127.0.0.1:8000/a$suffix; }}")

@@ -60,7 +60,7 @@ class Answer(NamedTuple):
     directive: Directive
     status: int
     text: Value = ()
-    only_if: str = ""  # An expression that the path must match, if the answer is for only some paths.
+    only_if: str = ""  # An expression that the path must match, if only some paths get this response.
 
 
 class PathChange(NamedTuple):
@@ -278,10 +278,10 @@ class ServerRules:
         if not (re.fullmatch("[0-9]{3}", first) or _URL.match(first)):
             raise UntranslatableError(directive, "nginx does not accept this status")
         status, text = (int(first), "".join(directive.args[1:])) if first.isdigit() else (302, first)
-        for page in state.scope.inherited("error_page") if not text and not state.jumps else ():
+        for page in state.scope.inherited("error_page") if not text and not state.is_error_page else ():
             if first in page.args and page.args[-2] == "=" and page.args[-1] in self.locations.named:
                 self.report.handled.add(page)
-                state.is_internal, state.is_error_page, state.jumps = True, True, 1
+                state.is_internal, state.is_error_page, state.jumps = True, True, state.jumps + 1
                 self._enter(state, Location(state.variables.paths, self.locations.named[page.args[-1]]))
                 state.needs_location = False
                 if directive.parent is self.server or directive.parent in self.server.find("if"):
@@ -437,7 +437,7 @@ def keeps_query(directive: Directive) -> bool:
 
 
 def _check_client_address(state: Processing) -> None:
-    """Raise UntranslatableError if `allow` or `deny` would judge another address than in nginx."""
+    """Raise UntranslatableError if `allow` or `deny` would check another address than in nginx."""
     rule = next((each for each in state.scope.inherited("allow", "deny")), None)
     if rule is None or rule.args[0] == "all":
         return
@@ -472,7 +472,7 @@ def _with_query(target: Value) -> Value:
         has_query = split_query(shortened)[1] is not None or Variable("request_uri") in shortened
         return shortened if has_query else target
     if Variable("request_uri") in target:
-        return target  # nginx repeats the query here, which nobody intends.
+        return target  # nginx repeats the query here, which is never intended.
     return join((*target, "?" if split_query(target)[1] is None else "&", Variable("args")))
 
 

@@ -13,6 +13,7 @@ from lb.nginx_import.semantics.requests import Origin, RequestClass
 from lb.nginx_import.syntax.tree import Directive
 from lb.nginx_import.translation.directories import file_of, find_mount
 from lb.nginx_import.translation.drafts import Handling, RouteDraft, without_empty
+from lb.nginx_import.translation.header_rules import Statuses
 from lb.nginx_import.translation.plans import Plan, Planner
 
 _PLAIN_PREFIX: Final = re.compile(r"(?:/\w[\w.~@+-]*)+/?", re.ASCII)
@@ -92,6 +93,8 @@ def _download(planner: Planner, origin: Origin, block: Directive, routes: list[R
             other.paths.text, directory
         ):
             rules.report.changed(other.block, "below an internal location, its requests get 404")
+    if any(each.statuses is Statuses.ALL for each in plan.headers.response):
+        rules.report.changed(block, "a client's own request gets 404 without the added headers")
     optional = {"cache_control": plan.files.cache_control, "types": plan.files.types}
     handling = Handling({"files": files, "internal": True, **without_empty(optional)})
     return _Download(RouteDraft(directory, handling, block), plan)

@@ -29,7 +29,7 @@ def with_error_pages(planner: Planner, state: Processing, plan: Plan) -> Plan:
     for directive in state.scope.inherited("error_page"):
         *words, path = directive.args
         if not (_PAGE.fullmatch(path) and all(_ERROR.fullmatch(x) and x not in _OF_NGINX for x in words)):
-            if state.answer and not state.jumps and str(state.answer.status) in words:
+            if state.answer and not state.is_error_page and str(state.answer.status) in words:
                 planner.rules.report.lost(directive, "a refusal by a rule does not lead to this target")
             continue
         statuses = [int(x) for x in words if plan.response is None or plan.response.status == int(x)]
@@ -68,7 +68,7 @@ def _pages(
     file = file_of(mount, path) if mount and not page.changes and not page.location.find(*PASSES) else None
     if mount is None or file is None:
         raise UntranslatableError(directive, "its location does not serve a fixed file")
-    # The config would not load without the file. On another machine, lb check will ask for it.
+    # The config would not load without the file. On another machine, lb check will require it.
     if os.path.isdir(mount.directory) and not _fits(file):
         raise UntranslatableError(directive, f"the file is missing, or exceeds {PAGE_BYTES_MAX >> 10} KiB")
     own, of_page = (

@@ -9,7 +9,7 @@ from lb.nginx_import.syntax.tree import Directive
 from lb.nginx_import.translation.access import translate_access
 from lb.nginx_import.translation.drafts import Handling, Table
 from lb.nginx_import.translation.error_pages import with_error_pages
-from lb.nginx_import.translation.headers import compresses, response_rules, with_expiry
+from lb.nginx_import.translation.headers import cache_control, compresses, response_rules, with_expiry
 from lb.nginx_import.translation.plans import Plan
 from lb.nginx_import.translation.proxying import translate_proxy
 from lb.nginx_import.translation.responses import fixed_response
@@ -43,6 +43,9 @@ class HandlingTranslator:
             plan = fixed_response(state, state.answer or Answer(state.location, 403), self._report)
         else:
             plan = self.content(state, guards)
+        if state.redirects and (plan.files or plan.refuses) and cache_control(state, self._report):
+            expires = state.scope.inherited("expires")[-1]
+            self._report.changed(expires, "the redirects of rewrite can lack this lifetime")
         # A refusal counts as protection in Accord only if its route has no redirect.
         tables = [] if plan.refuses and state.location.args not in ((), ("/",)) else state.redirect_tables
         redirects = (

@@ -119,8 +119,12 @@ def _corrects_redirects(
     for each in redirects:
         if each.args not in _USUAL_REDIRECTS:
             report.changed(each, "Accord corrects only the backend's address, the prefix and the scheme")
-    if redirects or "$" in directive.args[0]:
+    # A block inherits the default correction of the location around it.
+    fixed = [x for each in state.scope.scopes() for x in each.find("proxy_pass") if "$" not in x.args[0]]
+    if redirects or ("$" in directive.args[0] and not fixed):
         return bool(redirects)
+    if any(each is not directive and each.args[0].count("/") > 2 for each in fixed):
+        report.changed(directive, _OWN_PATH)
     if has_other_host:  # Accord would also replace that name, which is often the site's canonical one.
         report.changed(directive, "a redirect to the backend's own address is not corrected")
     return not has_other_host

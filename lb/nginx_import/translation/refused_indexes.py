@@ -26,12 +26,17 @@ def with_refused_indexes(handling: Handling, earlier: Sequence[Rule]) -> Handlin
     if not handling.skips_index_scripts:
         return handling
     for paths, others in earlier:
-        if _has_all_indexes(paths) and all(each.refuses for each in others):
+        if _has_all_indexes(paths) and all(map(_is_refusal, others)):
             fastcgi = handling.settings["fastcgi"] | {"scripts": [ANY_INDEX_SCRIPT]}
             return replace(handling, settings=handling.settings | {"fastcgi": fastcgi})
         if _may_take_index_alone(paths) and not all(_refuses_or_runs(x, paths, handling) for x in others):
             break
     return handling
+
+
+def _is_refusal(handling: Handling) -> bool:
+    """A closed route does not count, because the operator will replace it."""
+    return handling.refuses and handling.closed_by is None
 
 
 def _has_all_indexes(paths: PathSet) -> bool:
@@ -50,7 +55,7 @@ def _may_take_index_alone(paths: PathSet) -> bool:
 
 def _refuses_or_runs(other: Handling, paths: PathSet, own: Handling) -> bool:
     """Whether `other` refuses the scripts at its `paths`, or runs them as `own` would."""
-    if other.refuses:
+    if _is_refusal(other):
         return True
     if other.pool != own.pool or other.rewrites or other.redirects:
         return False

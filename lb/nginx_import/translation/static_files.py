@@ -67,7 +67,12 @@ def _fallback(planner: Planner, state: Processing, plan: Plan) -> tuple[FileSear
     if not search.fallback or not search.is_redirect or is_fallback_itself:
         return search, None
     other = planner.rules.redirect_internally(state, search.rewrite or search.directive, search.fallback)
-    return search, planner.plan(other)
+    page = planner.plan(other)
+    if page.response and "=200" in search.directive.args:
+        planner.rules.report.changed(
+            search.directive, "its page is a fixed response, so a missing file does not get 200"
+        )
+    return search, page
 
 
 def _proxy_if_missing(planner: Planner, state: Processing, block: Directive, plan: Plan) -> Plan:

@@ -26,6 +26,7 @@ class Evidence:
         directives: All directives of the config, by their lines.
         ask_nginx: Sends another request to nginx.
         ask_accord: Sends one to Accord.
+        ask_new_accord: Sends one to a new instance, which has cached nothing.
     """
 
     request: Request
@@ -36,6 +37,7 @@ class Evidence:
     remarks: list[Remark]
     ask_nginx: Callable[[Request], tuple[Outcome, Trace]]
     ask_accord: Callable[[Request], Outcome]
+    ask_new_accord: Callable[[Request], Outcome]
 
     @property
     def path(self) -> str:

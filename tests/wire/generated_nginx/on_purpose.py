@@ -134,7 +134,13 @@ def _has_no_directory(evidence: Evidence) -> bool:
 
 @_excuse("A URL with the same file or backend path as a protected one")
 def _protected_target(evidence: Evidence, _: str) -> bool:
-    return evidence.new.has_protected_target and evidence.new.is_refusal
+    if not evidence.new.is_refusal:
+        return False
+    # Accord does not repeat its warning for a file whose refusal it has cached.
+    may_be_cached = bool(evidence.old.file) and evidence.new.status == 404
+    return evidence.new.has_protected_target or (
+        may_be_cached and evidence.ask_new_accord(evidence.request).has_protected_target
+    )
 
 
 @_excuse("A file that another server protects in a subdirectory")
@@ -268,6 +274,14 @@ def _corrected_redirect(evidence: Evidence, _: str) -> bool:
     ) and evidence.new.location.startswith(origin)
 
 
+@_excuse("to the site's own `http://` URL", "location")
+def _redirect_keeps_https(evidence: Evidence, _: str) -> bool:
+    old, request = evidence.old, evidence.request
+    is_own_url = old.forwarded is not None and old.location.startswith(f"http://{request.host}/")
+    is_upgraded = evidence.new.location == old.location.replace("http:", "https:", 1)
+    return request.scheme == "https" and is_own_url and is_upgraded
+
+
 @_excuse("An error of the proxy itself", "header cache-control")
 def _error_is_not_stored(evidence: Evidence, aspect: str) -> bool:
     return evidence.new.is_refusal and evidence.differences()[aspect] == ([], ["no-store"])
@@ -302,7 +316,12 @@ def _serves_as_at(evidence: Evidence, path: str) -> bool:
 def _post_for_file(evidence: Evidence, _: str) -> bool:
     if not evidence.lacks_file or evidence.old.status != 405:
         return False
-    missing = evidence.at(evidence.path + ".missing", "POST")
+    # nginx looks for a file only with these methods, and the rules may single out either of them.
+    methods = ("POST",) if evidence.request.method == "POST" else ("POST", "GET")
+    return any(_is_like_missing(evidence, evidence.at(evidence.path + ".missing", each)) for each in methods)
+
+
+def _is_like_missing(evidence: Evidence, missing: Evidence) -> bool:
     own, other = ({x for x in each.before_fallback if x.name == "location"} for each in (evidence, missing))
     if not own <= other:  # The location is only for this file.
         return evidence.new.forwarded is not None

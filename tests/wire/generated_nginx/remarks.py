@@ -63,12 +63,24 @@ def _is_below_internal(evidence: Evidence, _: str, __: Directive) -> bool:
     return evidence.new.status == 404 and bool(evidence.internal_locations(evidence.path))
 
 
+def _header_of_internal(evidence: Evidence, aspect: str, block: Directive) -> bool:
+    is_refused = evidence.new.status == 404 and block in evidence.internal_locations(evidence.path)
+    return aspect.startswith("header ") and is_refused
+
+
+def _status_of_page(evidence: Evidence, aspect: str, page: Directive) -> bool:
+    is_fixed = page is evidence.error_page and any(each.name == "return" for each in evidence.entered)
+    return aspect == RESPONSE and is_fixed and evidence.old.status == 200 and not evidence.new.is_served
+
+
 def _caching_of_redirect(evidence: Evidence, aspect: str, _: Directive) -> bool:
     return aspect == "header cache-control" and bool(evidence.old.location)
 
 
-def _other_index(evidence: Evidence, _: str, __: Directive) -> bool:
-    return evidence.lacks_file and (evidence.path.endswith("/") or evidence.trace.uri.endswith("/"))
+def _other_index(evidence: Evidence, _: str, index: Directive) -> bool:
+    uri = evidence.trace.uri
+    is_its_page = evidence.has_fallen_back and uri.rpartition("/")[2] in set(index.args) - {"index.html"}
+    return evidence.lacks_file and (evidence.path.endswith("/") or uri.endswith("/") or is_its_page)
 
 
 def _error_page_is_lost(evidence: Evidence, _: str, page: Directive) -> bool:
@@ -96,6 +108,10 @@ _ANNOUNCED: dict[str, Test] = {
     "a missing file gets 404": _missing_file_is_refused,
     "could forge X-Forwarded-For": _client_address,
     "trust different proxies": _client_address,
+    "trusts other proxies than its server": _client_address,
+    "can lack this lifetime": _caching_of_redirect,
+    "gets 404 without the added headers": _header_of_internal,
+    "does not get 200": _status_of_page,
     "Accord uses only index.html": _other_index,
     "error_page": _error_page_is_lost,
 }

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from textwrap import indent
 from typing import NamedTuple
 
@@ -60,14 +61,20 @@ def compare(lab: Lab, config: str, requests: list[Request]) -> list[Finding]:
         parsed = parse_config(lab.localise(config), "nginx.conf")
         directives = {each.line: each for each in parsed.root.walk()}
         imported = import_config(parsed)
+        ask_new = partial(_ask_new_accord, lab, imported.text)
         with running_accord(lab, imported.text) as ask_accord:
             for request, (old, trace) in zip(requests, answers, strict=True):
                 new = ask_accord(request)
                 evidence = Evidence(
-                    request, old, new, trace, directives, imported.remarks, nginx.send, ask_accord
+                    request, old, new, trace, directives, imported.remarks, nginx.send, ask_accord, ask_new
                 )
                 findings += (Finding(config, imported, request, old, new, each) for each in judge(evidence))
     return findings
+
+
+def _ask_new_accord(lab: Lab, text: str, request: Request) -> Outcome:
+    with running_accord(lab, text) as ask_accord:
+        return ask_accord(request)
 
 
 def shrink(lab: Lab, failure: Finding) -> Finding:

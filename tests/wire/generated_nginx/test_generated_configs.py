@@ -155,6 +155,32 @@ CASES = {
     ),
     "pages that are withheld from another directory remain the fallback": (PAGES, "/missing", SAME),
     "pages that are withheld from another directory remain the indexes": (PAGES, "/docs/", SAME),
+    "a refusal after a rewrite leads to its named error page": (
+        "location /app/ { rewrite ^/app/(.*)$ /api/$1 last; }"
+        f" location /api/ {{ error_page 403 = @app; return 403; }} {NAMED}",
+        "/app/7",
+        SAME,
+    ),
+    "a nested location inherits the correction of redirects": (
+        f"proxy_set_header X-Reply 302; location / {{ {APP}; location /api/ {{ {APP}$request_uri; }} }}",
+        "/api/7",
+        SAME,
+    ),
+    "the lifetime of a redirect among files is listed": (
+        "expires 1h; location / { rewrite ^/api/(.*)$ /app/$1 redirect; }",
+        "/api/7",
+        "listed: can lack this lifetime",
+    ),
+    "the headers of an internal location's refusal are listed": (
+        f"add_header X-One 1 always; location / {{ {APP}; }} location /app/ {{ internal; }}",
+        "/app/7",
+        "listed: gets 404 without the added headers",
+    ),
+    "the status of a refused error page is listed": (
+        "location / { error_page 404 =200 /a.html; } location = /a.html { return 403 refused; }",
+        "/7",
+        "listed: does not get 200",
+    ),
     "pages of another directory are withheld": (PAGES, "/media/page", SAME),
     "files and their backend share one Cache-Control": (
         f"add_header Cache-Control public; location / {{ try_files $uri @app; }} location @app {{ {APP}; }}",
