@@ -165,7 +165,7 @@ def test_index_scripts_are_listed_for_their_refusal_only_if_none_can_avoid_it(ru
 
 
 def test_index_scripts_are_not_listed_behind_a_closed_route():
-    result = imported(rf"index index.php; {FRONT} location ~ \.php$ {{ uwsgi_pass 127.0.0.1:9001; }}")
+    result = imported(rf"index index.php; {FRONT} location ~ \.php$ {{ proxy_pass http://$arg_to; }}")
     assert result.closes_routes
     assert has_table(result, scripts="=/index.php"), result.text
 
@@ -193,3 +193,12 @@ def test_index_script_that_a_named_location_does_not_run_is_listed():
     named = "location @web { try_files $uri $uri/ /index.php?$args; }"
     result = imported(f"index index.php; location / {{ try_files /nonexistent @web; }} {named} {SCRIPTS}")
     assert "its own index.php" in remarks(result, Severity.CHANGED)["location"]
+
+
+@pytest.mark.parametrize(("host", "is_listed"), [("$server_name", True), ("$host", False)])
+def test_redirect_to_a_wildcard_name_is_listed(host, is_listed):
+    plain = f"server {{ listen 80; server_name *.a.example; return 301 https://{host}$request_uri; }}"
+    certificate = "ssl_certificate /a.pem; ssl_certificate_key /a.pem;"
+    secure = f"server {{ listen 443 ssl; server_name *.a.example; {certificate} {PROXY} }}"
+    result = import_config(parse_config(plain + secure, "/nowhere/nginx.conf"))
+    assert ("not to its wildcard" in result.text) == is_listed

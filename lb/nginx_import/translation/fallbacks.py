@@ -49,10 +49,12 @@ def file_search(rules: ServerRules, state: Processing) -> FileSearch:
     if paths.kind is PathKind.EXACT and paths.text.endswith("/") and not search.has_index:
         search = search._replace(has_files=False)  # Accord would serve the directory's index.
     if state.if_missing is not None:
-        return _if_missing(rules, state, state.if_missing)
-    ends_with_404 = not search.fallback and (
-        tries is None or tries.args[-1][:1] != "=" or "=404" in tries.args
-    )
+        search = _if_missing(rules, state, state.if_missing)
+        ends_with_404 = any(each.args == ("404",) for each in state.if_missing.find("return"))
+    else:
+        ends_with_404 = not search.fallback and (
+            tries is None or tries.args[-1][:1] != "=" or "=404" in tries.args
+        )
     for page in state.scope.inherited("error_page") if ends_with_404 and not state.is_error_page else ():
         if "404" in page.args and page.args[-2] in ("=", "=200") and page.args[-1].startswith(("/", "@")):
             rules.report.handled.add(page)

@@ -38,8 +38,9 @@ class HandlingTranslator:
         """Follow the requests through nginx's access checks to their content."""
         guards = self.guards(state)
         if guards is None:
-            if state.if_missing and not state.answer and state.if_missing.find("rewrite"):
-                report_checks_of_missing_files(state.if_missing, self._report)
+            missing = None if state.answer else state.if_missing
+            if missing and (missing.find("rewrite") or state.scope.inherited("error_page")):
+                report_checks_of_missing_files(missing, self._report)
             plan = fixed_response(state, state.answer or Answer(state.location, 403), self._report)
         else:
             plan = self.content(state, guards)

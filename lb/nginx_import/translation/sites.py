@@ -87,7 +87,7 @@ def _group(hosts: list[VirtualHost], context: ConfigContext) -> list[SiteDraft]:
         else:
             same.listeners.append(each.listener)
     by_server: dict[Directive, list[SiteDraft]] = {}
-    for site in (each for sites in by_host.values() for each in _with_https_redirect(sites)):
+    for site in (each for sites in by_host.values() for each in _with_https_redirect(sites, context)):
         sites = by_server.setdefault(site.source, [])
         same = next((each for each in sites if _can_share(each, site)), None)
         if same is None:
@@ -108,7 +108,7 @@ def _can_share(one: SiteDraft, other: SiteDraft) -> bool:
     return is_alike and "*" not in (one.hosts[0], other.hosts[0])
 
 
-def _with_https_redirect(sites: list[SiteDraft]) -> list[SiteDraft]:
+def _with_https_redirect(sites: list[SiteDraft], context: ConfigContext) -> list[SiteDraft]:
     """Merge a plain site that only redirects to HTTPS into the site on port 443 with the same name."""
     secure = next(
         (x for x in sites if any(y.has_tls and y.settings["address"].endswith(":443") for y in x.listeners)),
@@ -127,6 +127,8 @@ def _with_https_redirect(sites: list[SiteDraft]) -> list[SiteDraft]:
             and not site.routes[0].handling.filters
             and redirects[0].get("to") in targets
         ):
+            if "*" in redirects[0]["to"]:
+                context.report.changed(site.source, "it redirects to the requested name, not to its wildcard")
             secure.listeners[:0] = site.listeners
             secure.https_redirect = redirects[0]["status"]
             return [each for each in sites if each is not site]

@@ -73,6 +73,10 @@ def _status_of_page(evidence: Evidence, aspect: str, page: Directive) -> bool:
     return aspect == RESPONSE and is_fixed and evidence.old.status == 200 and not evidence.new.is_served
 
 
+def _redirect_to_wildcard(evidence: Evidence, aspect: str, _: Directive) -> bool:
+    return aspect == "location" and evidence.old.location.startswith("https://*.")
+
+
 def _caching_of_redirect(evidence: Evidence, aspect: str, _: Directive) -> bool:
     return aspect == "header cache-control" and bool(evidence.old.location)
 
@@ -111,6 +115,7 @@ _ANNOUNCED: dict[str, Test] = {
     "trusts other proxies than its server": _client_address,
     "can lack this lifetime": _caching_of_redirect,
     "gets 404 without the added headers": _header_of_internal,
+    "not to its wildcard": _redirect_to_wildcard,
     "does not get 200": _status_of_page,
     "Accord uses only index.html": _other_index,
     "error_page": _error_page_is_lost,

@@ -181,6 +181,17 @@ CASES = {
         "/7",
         "listed: does not get 200",
     ),
+    "a test for a missing file leads to the error page": (
+        "error_page 404 =200 /index.html; location /app/ { if (!-e $request_filename) { return 404; } }",
+        "/app/7",
+        SAME,
+    ),
+    "a refusal before the error page for a missing file is listed": (
+        f"error_page 404 = @app; {NAMED}"
+        " location /app/ { deny all; if (!-e $request_filename) { return 404; } }",
+        "/app/7",
+        "listed: also apply to missing files",
+    ),
     "pages of another directory are withheld": (PAGES, "/media/page", SAME),
     "files and their backend share one Cache-Control": (
         f"add_header Cache-Control public; location / {{ try_files $uri @app; }} location @app {{ {APP}; }}",
