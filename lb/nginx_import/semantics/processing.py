@@ -295,6 +295,8 @@ class ServerRules:
     def _if(self, state: Processing, block: Directive) -> _Flow:
         condition = parse_condition(block)
         if self._decides_nothing(block):
+            if "~" in condition.operator:
+                state.variables.forget_captures()
             for each in block.find("set"):
                 state.variables.assigned[each.args[0].lstrip("$").lower()] = (Variable("conditional"),)
             self.report.handled.update(block.find("set"))

@@ -192,6 +192,11 @@ CASES = {
         "/app/7",
         "listed: also apply to missing files",
     ),
+    "a condition without an effect discards the groups of its location": (
+        "location ~ ^/app/(.*)$ { if ($uri ~ ^/docs/) { set $unused 1; } return 302 /docs/$1; }",
+        "/app/7",
+        CLOSED,
+    ),
     "pages of another directory are withheld": (PAGES, "/media/page", SAME),
     "files and their backend share one Cache-Control": (
         f"add_header Cache-Control public; location / {{ try_files $uri @app; }} location @app {{ {APP}; }}",
