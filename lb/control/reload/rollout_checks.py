@@ -10,7 +10,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from lb.cluster.log.registry_store import PROPOSAL_ERRORS, RefusedError
+from lb.cluster.log.registry_store import PROPOSAL_ERRORS, RefusedError, WriteNotStored
 from lb.cluster.member import ClusterMember
 from lb.cluster.transport.rpc import Call
 from lb.errors import AccordError
@@ -81,6 +81,9 @@ class RolloutChecks:
         """Return this member's result."""
         try:
             await self._validate(request.name, request.config)
+        except WriteNotStored as error:
+            # A full disk is no fault of the config, and a rollback may be needed to restore a protection.
+            log.warning("this member cannot check the config, so it does not object: %s", error.summary)
         except AccordError as error:
             return CheckResult(error.summary[:REASON_LENGTH_MAX])
         return CheckResult("")
