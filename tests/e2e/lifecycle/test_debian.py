@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.daemons import other_version
+from harness.daemons.daemon import until
 from harness.daemons.systemd_machine import (
     BUILD_SECONDS_MAX,
     build_debian_package,
@@ -53,6 +54,31 @@ for name, value in options.items():  # Version 31 allows only HTTP/3.
     handle.setopt(getattr(pycurl, name), value)
 print(handle.perform_rs(), end="")
 """
+# A company's CA, and a backend and an ACME server that have a certificate from it.
+START_PRIVATE_SERVERS = """\
+mkdir /srv/private; cd /srv/private; printf private > page
+new='-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 30'
+openssl req -x509 $new -subj /CN=Company -keyout ca.key -out ca.crt
+openssl req -x509 $new -subj /CN=localhost -keyout server.key -out server.pem -CA ca.crt -CAkey ca.key \\
+  -addext subjectAltName=DNS:localhost -addext basicConstraints=CA:false
+cp ca.crt /usr/local/share/ca-certificates/company.crt; update-ca-certificates
+echo '{"pebble": {"listenAddress": "127.0.0.1:14000", "managementListenAddress": "127.0.0.1:15000",
+  "certificate": "server.pem", "privateKey": "server.key"}}' > pebble.json
+systemd-run --same-dir env PEBBLE_VA_ALWAYS_VALID=1 PEBBLE_VA_NOSLEEP=1 pebble -config pebble.json
+systemd-run --same-dir openssl s_server -quiet -WWW -accept 127.0.0.1:9443 -cert server.pem -key server.key
+until curl --silent --fail --output issuer.pem https://localhost:15000/roots/0; do sleep 0.1; done
+until curl --silent https://localhost:9443/page; do sleep 0.1; done
+"""
+PRIVATE_SITE = """\
+acme.directory = "https://localhost:14000/dir"
+[site.shop]
+host = "shop.example.com"
+backends = "https://localhost:9443"
+"""
+ASK_SHOP = (
+    "curl --silent --fail --cacert /srv/private/issuer.pem --resolve shop.example.com:443:127.0.0.1"
+    " https://shop.example.com/page"
+)
 DISK_CACHE = """\
 cache.disk = "64MiB"
 listener.web.address = "127.0.0.1:80"
@@ -118,6 +144,21 @@ def test_the_package_trusts_the_cas_of_the_system(tmp_path: Path) -> None:
 
         assert "a.example" in debian.run(f"/usr/lib/accord-lb/bin/python -I -c '{code}'")
         assert "python" not in debian.run(f"dpkg-deb --field {package} Depends")
+
+
+def test_the_package_reaches_a_backend_and_an_acme_server_through_a_private_ca(tmp_path: Path) -> None:
+    (tmp_path / "machine").mkdir()
+    package = build_debian_package(tmp_path)
+    with machine(tmp_path / "machine") as debian:
+        debian.run(f"dpkg -i {package}")
+        debian.run(START_PRIVATE_SERVERS)
+        debian.put("/etc/lb/lb.toml", PRIVATE_SITE)
+        debian.run("systemctl start lb")
+
+        until(
+            lambda: debian.run(ASK_SHOP, good=False) == "private",
+            lambda: debian.run("journalctl --unit lb --no-pager"),
+        )
 
 
 @pytest.mark.timeout(BUILD_SECONDS_MAX + 600)
