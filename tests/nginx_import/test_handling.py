@@ -357,6 +357,14 @@ def test_downloads(location, files):
     assert bool(imported.reasons("location")) == (files is None)
 
 
+@pytest.mark.parametrize("query", ["?$args", "$is_args$args"])
+def test_an_internal_front_controller_is_not_a_lost_download(query):
+    front = f"location ~ ^/index[.]php(/|$) {{ {PHP} internal; }}"
+    imported = Imported(f"location / {{ try_files $uri /index.php{query}; }} {front}")
+    assert imported.site["exposes"] == "/index.php"
+    assert "X-Accel-Redirect" not in imported.result.text
+
+
 def test_a_download_does_not_close_another_server_with_its_directory():
     text = f"""
         server {{ server_name a.example; location / {{ {APP} }} location /f/ {{ internal; alias /srv/b/; }} }}

@@ -17,6 +17,7 @@ from lb.nginx_import.translation.header_rules import Statuses
 from lb.nginx_import.translation.plans import Plan, Planner
 
 _PLAIN_PREFIX: Final = re.compile(r"(?:/\w[\w.~@+-]*)+/?", re.ASCII)
+_QUERY_START: Final = re.compile(r"\?|\$\{?is_args\b")
 _JUMPS: Final = ("error_page", "try_files", "rewrite", "index", "auth_request")
 
 
@@ -55,7 +56,7 @@ def with_downloads(planner: Planner, origin: Origin, routes: list[RouteDraft]) -
 def _internal_locations(rules: ServerRules) -> list[Directive]:
     """Return the internal locations that none of the server's own directives leads to."""
     directives = [*rules.server.walk(), *rules.context.config.http.find(*_JUMPS)]
-    targets = {word.partition("?")[0] for each in directives if each.name in _JUMPS for word in each.args}
+    targets = {_QUERY_START.split(x)[0] for each in directives if each.name in _JUMPS for x in each.args}
     reached = {x.block for each in targets if each.startswith("/") and (x := rules.locations.find_path(each))}
     return [
         each
