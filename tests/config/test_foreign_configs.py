@@ -1,4 +1,4 @@
-"""`lb check` recognises an HAProxy config, but does not mistake a broken TOML file for one."""
+"""`lb check` and `lb import` recognise an HAProxy config, but do not mistake a broken TOML file for one."""
 
 import re
 from pathlib import Path
@@ -60,3 +60,15 @@ def test_a_broken_file_gets_its_syntax_error_whatever_its_name(tmp_path, text):
 
     assert "invalid TOML" in output
     assert "HAProxy config" not in output
+
+
+@pytest.mark.parametrize("kind", ["haproxy", "nginx"])
+def test_importing_an_haproxy_config_gets_the_page(tmp_path, kind):
+    path = tmp_path / "haproxy.cfg"
+    path.write_text(f"{DOCUMENTED}listen stats\n    stats auth ann:{SECRET}\n")
+
+    result = CliRunner().invoke(lb, ["import", kind, str(path)])
+
+    assert result.exit_code != 0
+    assert PAGE in result.output
+    assert SECRET not in result.output

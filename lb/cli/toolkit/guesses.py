@@ -8,6 +8,10 @@ import click
 GUESSES: Final = {
     "--json": "use `-o json`",
     "backend disable": "use `lb backend drain`, and give the reason with `--note`",
+    **dict.fromkeys(
+        ("import caddy", "import envoy", "import haproxy", "import traefik"),
+        "only nginx configs can be imported, so use the equivalents in docs/reference/other-proxies.md",
+    ),
 }
 
 

@@ -22,6 +22,11 @@ class ForeignConfig(NamedTuple):
     hint: str
 
 
+HAPROXY: Final = ForeignConfig(
+    "an HAProxy config", "rewrite it with the equivalent settings in docs/reference/other-proxies.md"
+)
+
+
 def foreign_config(text: str) -> ForeignConfig | None:
     """Recognise a file that is not valid TOML as another proxy's, unlike Accord's with some pasted lines."""
     if _TOML_TABLE.search(text):
@@ -30,9 +35,7 @@ def foreign_config(text: str) -> ForeignConfig | None:
         return ForeignConfig("an nginx config", "translate it with `lb import nginx FILE > lb.toml`")
     # A key rules out only HAProxy, because the Lua in an nginx config has assignments too.
     if _HAPROXY_SECTION.search(text) and not _TOML_KEY.search(text):
-        return ForeignConfig(
-            "an HAProxy config", "rewrite it with the equivalent settings in docs/reference/other-proxies.md"
-        )
+        return HAPROXY
     return None
 
 

@@ -4,6 +4,7 @@ import os
 import sys
 from typing import Final
 
+from lb.config.source.toml_hints import HAPROXY, foreign_config
 from lb.nginx_import.syntax.lexer import Token, tokenise
 from lb.nginx_import.syntax.sources import (
     BYTES_MAX,
@@ -79,7 +80,13 @@ def parse_config(text: str, path: str) -> NginxConfig:
     path = os.path.abspath(path)
     parser = _Parser(sources, _config_directory(path))
     root = Directive("main", (), parser.short_name(path), 0, is_block=True)
-    parser.parse(text, root, (path,))
+    try:
+        parser.parse(text, root, (path,))
+    except NginxSyntaxError:
+        if foreign_config(text) is not HAPROXY:
+            raise
+        problem = f"this is {HAPROXY.description}, which cannot be imported; {HAPROXY.hint}"
+        raise NginxSyntaxError(parser.short_name(path), 0, problem) from None
     return NginxConfig(root, parser.directory, tuple(parser.assumed))
 
 
