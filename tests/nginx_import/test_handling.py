@@ -301,6 +301,16 @@ def test_media_types(lines, types):
     assert {each: found.get(each) for each in types} == types
 
 
+@pytest.mark.parametrize("has_stock_table", [True, False])
+def test_added_media_types_extend_the_stock_table_even_if_its_file_is_missing(tmp_path, has_stock_table):
+    if has_stock_table:
+        (tmp_path / "mime.types").write_text("types { text/html html; }")
+    text = "http { include mime.types; types { model/vnd.usdz+zip usdz; } server { root /srv/a; } }"
+    result = import_config(parse_config(text, str(tmp_path / "nginx.conf")))
+    [site] = tomllib.loads(result.text)["site"].values()
+    assert site["types"] == {"usdz": "model/vnd.usdz+zip"}
+
+
 @pytest.mark.parametrize(
     ("lines", "pages", "replaced"),
     [

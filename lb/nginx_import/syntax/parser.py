@@ -158,7 +158,7 @@ class _Parser:
 
     def _directive(self, words: list[Token], file: str, block: Directive, *, is_block: bool) -> Directive:
         args = tuple(each.text for each in words[1:])
-        directive = Directive(words[0].text, args, file, words[0].line, is_block=is_block)
+        directive = Directive(words[0].text, args, file, words[0].line, parent=block, is_block=is_block)
         self._directives += 1
         if self._directives > DIRECTIVES_MAX:
             problem = f"the config has more than {DIRECTIVES_MAX:,} directives; import it in parts"
