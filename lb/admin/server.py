@@ -161,7 +161,7 @@ class AdminServer(Server):
             self.request_lists,
             ReadHandlers(instance, self.figures, self._alarms.monitor),
             BackendHandlers(instance, writes),
-            BackendGroupHandlers(instance, writes),
+            BackendGroupHandlers(instance, writes, self.figures),
             ActionHandlers(instance, self._recent),
             CacheHandlers(instance, writes),
             AgentHandlers(instance),

@@ -19,11 +19,12 @@ from lb.admin.endpoints.place_selection import Selection, select_place
 from lb.admin.framework.declared_input import read_body
 from lb.admin.framework.middleware import JsonResponse, parse_seconds, query_flag, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
-from lb.admin.views import confirmation_dict, linearize_read
+from lb.admin.peers.cluster_figures import ALL_INSTANCES, ClusterFigures
+from lb.admin.views import confirmation_dict, linearize_read, removed_backends_in_flight
 from lb.admin.writes import ROUTED_TIMEOUT_S, RegistryWriter, WriteHandlers, propose_command, raise_if_refused
 from lb.cluster.log.registry_store import RefusedError
 from lb.errors import AccordError
-from lb.ipc.snapshots.backend_endpoints import endpoints_of
+from lb.ipc.snapshots.backend_endpoints import endpoints_of, needs_resolving
 from lb.model import State
 from lb.registry.commands import Command, PatchUpstream, RefusalCode
 from lb.registry.describe import summarize_changes
@@ -32,6 +33,7 @@ from lb.registry.places import PLACES_LEVEL, SetPlace, count_unchanged_backends
 from lb.registry.state import Registry
 from lb.registry.state_machine import apply
 from lb.registry.values import BackendEntry
+from lb.telemetry.metrics import MetricsSnapshot
 
 ATTEMPTS_MAX: Final = 20  # Checks of one drain, if other changes keep coming first.
 TIMED_BACKENDS_MAX: Final = 1_000  # Below `PLACES_LEVEL`, each backend of a timed change takes one log entry.
@@ -40,8 +42,9 @@ TIMED_BACKENDS_MAX: Final = 1_000  # Below `PLACES_LEVEL`, each backend of a tim
 class BackendGroupHandlers(WriteHandlers):
     """The handler that drains or enables a machine or a zone."""
 
-    def __init__(self, instance: ControllerApi, writes: RegistryWriter) -> None:
+    def __init__(self, instance: ControllerApi, writes: RegistryWriter, figures: ClusterFigures) -> None:
         super().__init__(instance, writes)
+        self._figures = figures
         self._turn = asyncio.Lock()  # Concurrent drains would keep making each other's checks obsolete.
 
     @Operation(
@@ -64,6 +67,10 @@ class BackendGroupHandlers(WriteHandlers):
             "backends": backends,
             "warnings": selection.warnings,
         }
+        if body["state"] == "draining":
+            stats = await self._figures.stats(ALL_INSTANCES, fresh=True)
+            if leaving := await run_in_thread(lambda: _leaving(stats.figures.totals, after, selection)):
+                result["leaving"] = leaving
         return respond({**result, **confirmation_dict(instance)})
 
     async def _change_until_checked(
@@ -189,6 +196,17 @@ def _selected_backends(
         for backend in filter(None, map(stored.get, keys)):
             endpoints = endpoints_of(backend.address, selection.resolved)
             yield name, backend, list(selection.index.of_endpoints(backend.address, endpoints))
+
+
+def _leaving(reading: MetricsSnapshot, registry: Registry, selection: Selection) -> dict[str, list[str]]:
+    """Return, by upstream, the removed backends whose last requests may run in the selected place."""
+    leaving: dict[str, list[str]] = {}
+    for name, entry in registry.upstreams.items():
+        for key in (each["address"] for each in removed_backends_in_flight(reading, name, entry)):
+            # Only its key remains of a removed backend, and a name does not show where that was.
+            if ":" not in key or needs_resolving(key) or selection.index.of_address(key):
+                leaving.setdefault(name, []).append(key)
+    return leaving
 
 
 def _describe(registry: Registry, selection: Selection) -> tuple[list[api.GroupBackend], list[str]]:

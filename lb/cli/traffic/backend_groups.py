@@ -86,7 +86,7 @@ def drain_group(group: Group, *, dry_run: bool) -> None:
         finish_write(data, partial(_print_backends, data), summary)
         return
     print_result(data, partial(_print_backends, data), summary)
-    keys: dict[str, list[str]] = {}
+    keys = {name: list(removed) for name, removed in data.get("leaving", {}).items()}
     for each in data["backends"]:
         keys.setdefault(each["upstream"], []).append(each["backend"])
     wait_drained(str(group), data["revision"], lambda instance: poll_upstreams(instance, keys))

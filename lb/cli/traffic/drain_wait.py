@@ -77,7 +77,7 @@ def _poll_all(instance: AdminClient, upstream: str, keys: Sequence[str]) -> Poll
             if "error" not in seen:
                 view: api.BackendView = {**seen["backends"].get(key, {}), "revision": seen["revision"]}
                 uses.append(_use(upstream, key, member, view))
-        if key in leaving:  # Its lease has ended, or a deploy has removed it, during the wait.
+        if key in leaving:  # It was removed, before the wait or during it.
             uses.append(_use(upstream, key, "the instances", {"in_flight": leaving[key]}))
     return Poll(uses, data["unreachable"])
 

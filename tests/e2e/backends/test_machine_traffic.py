@@ -87,6 +87,33 @@ def test_only_the_pods_of_a_zone_drain(machines: list[Backend], serve: Serve, da
     assert serving(one) == "123"
 
 
+@pytest.mark.parametrize("name", ["", "old"])
+def test_waiting_includes_a_backend_that_was_removed_before(
+    machines: list[Backend], daemon: Make, name: str
+) -> None:
+    first, second, third = (each.address for each in machines)
+    more = f'[route.app]\nupstream = "app"\n[upstream.other]\nbackends = ["{first}", "{third}"]\n'
+    one = daemon(config([second, third], more), workers=1).start()
+    succeed(one, "backend", "add", "app", first, *(("--name", name) if name else ()))
+    until(lambda: serving(one) == "123", "all machines serve")
+
+    with ThreadPoolExecutor() as pool:
+        held = [pool.submit(one.ask, "/hold") for _ in machines]
+        assert all(each.holding.wait(WAIT_TIMEOUT_S) for each in machines)
+        until(lambda: all(each["in_flight"] for each in backends_of(one).values()), "the requests count")
+        succeed(one, "backend", "remove", "app", name or first)
+        succeed(one, "backend", "remove", "app", second)
+        early = lb(one, "backend", "drain", *FIRST, "--wait", "1s")
+        machines[0].hold.set()
+        succeed(one, "backend", "drain", *FIRST, "--wait", "30s")  # The other removed one is elsewhere.
+        for each in machines:
+            each.hold.set()
+        assert sorted(each.result().text for each in held) == ["1", "2", "3"]
+
+    assert early.status == ExitCode.UNCONFIRMED
+    assert f"1 request to app {name or first}" in early.err
+
+
 def test_sessions_and_panic_mode_leave_a_machine_alone(machines: list[Backend], daemon: Make) -> None:
     route = '[route.app]\npath = "/"\nupstream = "app"\n'
     route += 'plugins = { use = "sticky", secret = "a secret of some length" }\n'
