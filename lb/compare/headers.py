@@ -27,7 +27,7 @@ _USES: Final = {
     "document": re.compile(r"(?:text|application)/xml"),
     "script": re.compile(r"(?:text|application)/(?:x-)?javascript"),
     "style": re.compile(r"text/css"),
-    "data": re.compile(r"application/(?:.+\+)?json"),
+    "data": re.compile(r"application/(?:[^/]+\+)?json"),
     "text": re.compile(r"text/plain"),
     "program": re.compile(r"application/wasm"),
     "print": re.compile(r"application/pdf"),

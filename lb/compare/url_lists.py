@@ -11,7 +11,7 @@ from lb.compare.requests import Request, make_request
 LINES_EXAMINED_MAX: Final = 1000  # To find out whether a list has columns.
 _DELIMITERS: Final = {",": "commas", ";": "semicolons"}
 _URL_START: Final = re.compile(r"(?:(GET|HEAD) +)?(?=/|https?://)", re.IGNORECASE)
-_NOTE: Final = re.compile(r" +#.*")
+_NOTE: Final = re.compile(r"(?<! ) +#.*")
 
 
 class UrlListError(ValueError):

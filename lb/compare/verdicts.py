@@ -148,7 +148,8 @@ def _has_reached_site(answer: ProxyAnswer) -> bool:
 def _has_lost_nothing(request: Request, old: ProxyAnswer, new: ProxyAnswer) -> bool:
     """Whether a name has no site now, and was not redirected to the port on which it has one."""
     has_no_site = new.status == Failure.TLS or (new.status == 404 and new.is_denied)
-    return has_no_site and not re.match(rf"https?://{re.escape(request.host)}[:/]", old.location)
+    own_origins = tuple(f"{scheme}://{request.host}{end}" for scheme in ("http", "https") for end in ":/")
+    return has_no_site and not old.location.startswith(own_origins)
 
 
 def _agree(old: ProxyAnswer, new: ProxyAnswer) -> bool:
