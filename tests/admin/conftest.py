@@ -11,9 +11,16 @@ from typing import Any
 import pytest
 
 from harness.admin_api import WAIT_TIMEOUT_S, AdminHarness, admin_harness_in
+from lb.admin.explain import plugin_dry_run
 from lb.config.sections.admin import ROLES, Token
 from lb.config.sections.schema import Config
 from lb.registry.serialize import to_full_dict
+
+
+@pytest.fixture(autouse=True)
+def _patient_dry_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A dry run starts an interpreter, which can exceed its usual limit while other tests use the cores."""
+    monkeypatch.setattr(plugin_dry_run, "TIMEOUT_S", WAIT_TIMEOUT_S)
 
 
 @pytest.fixture

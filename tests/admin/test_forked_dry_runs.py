@@ -8,7 +8,7 @@ import pytest
 
 from harness.daemons.daemon import is_alive
 from harness.daemons.dry_runs import DryRunStarter
-from harness.waiting import TIMEOUT_S, async_until
+from harness.waiting import async_until
 from harness.worker_config import build_worker_config
 from lb.admin.explain import plugin_dry_run
 from lb.config.load import load
@@ -48,7 +48,6 @@ def starter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[DryRunS
     (tmp_path / "lb.toml").write_text(CONFIG)
     made = DryRunStarter()
     monkeypatch.setattr(asyncio, "create_subprocess_exec", made)
-    monkeypatch.setattr(plugin_dry_run, "TIMEOUT_S", TIMEOUT_S)  # The machine may be busy.
     yield made
     made.close()
 
