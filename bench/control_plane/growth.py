@@ -72,19 +72,19 @@ ROWS = {
 
 def format_row(name: str, title: str, samples: Samples, references: Samples | None, builds: list[str]) -> str:
     """Return a Markdown row. A build's reference follows its value in parentheses."""
-    values = [f"{statistics.median(samples[build]):.1f}" for build in builds]
-    ratios, target, verdict = ["-"] * len(builds), ROWS[name].target, "-"
+    values = {build: f"{statistics.median(each):.1f}" for build, each in samples.items()}
+    ratios: dict[str, str] = {}
+    target, verdict = ROWS[name].target, "-"
     if references is not None:
-        values = [
-            f"{value} ({statistics.median(references[build]):.1f})"
-            for value, build in zip(values, builds, strict=True)
-        ]
-        ratios = [format_ratio(samples[build], references[build]) for build in builds]
+        for build, each in references.items():
+            values[build] += f" ({statistics.median(each):.1f})"
+            ratios[build] = format_ratio(samples[build], each)
         if target is not None:
             verdict = format_target(target, REFERENCE, samples["accord"], references["accord"])
-    elif target is not None and BASE in builds:
+    elif target is not None and BASE in samples:
         verdict = format_target(target, BASE, samples["accord"], samples[BASE])
-    return f"| {' | '.join([name, title, *values, *ratios, *compare_builds(samples, builds), verdict])} |"
+    cells = [column.get(build, "-") for column in (values, ratios) for build in builds]
+    return f"| {' | '.join([name, title, *cells, *compare_builds(samples, builds), verdict])} |"
 
 
 def table_header(arguments: argparse.Namespace, builds: list[str]) -> str:

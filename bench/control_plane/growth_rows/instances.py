@@ -2,7 +2,7 @@
 
 import argparse
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from proxying.edge_traffic.configs import Ports
@@ -35,10 +35,12 @@ class Instances:
         """Return the text of a config."""
         return ConfigWriter(self.testbed, self.backend).accord(sites, workers)
 
-    def start(self, sites: Callable[[Ports], list[Site]], workers: int = 1) -> dict[str, Server]:
-        """Start each build with the sites on new ports, and return the ready instances by build."""
+    def start(
+        self, sites: Callable[[Ports], list[Site]], workers: int = 1, builds: Sequence[str] = ()
+    ) -> dict[str, Server]:
+        """Start `builds`, or else all, with the sites on new ports. Return the ready instances by build."""
         servers = {}
-        for build in self.testbed.builds:
+        for build in builds or self.testbed.builds:
             ports = Ports()
             server = self.testbed.server(
                 f"{build}-{ports.admin}", ports, self.config(sites(ports), workers), build

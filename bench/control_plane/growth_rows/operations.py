@@ -98,7 +98,7 @@ class Subject:
 
 
 def _start(instances: Instances, settings: str) -> list[Subject]:
-    """Start each build with many backends and with few, in one site that has these settings."""
+    """Start a site with many backends and one with few. An earlier build may lack their `settings`."""
 
     def sites(backends: int, ports: Ports) -> list[Site]:
         text = settings.replace("{listener}", f"plain{ports.plain}")
@@ -108,7 +108,7 @@ def _start(instances: Instances, settings: str) -> list[Subject]:
     return [
         Subject(name, Build(shlex.split(builds[name]), directory, instances.backend), server, backends)
         for backends in (instances.options.backends, FEW_BACKENDS)
-        for name, server in instances.start(partial(sites, backends)).items()
+        for name, server in instances.start(partial(sites, backends), builds=["accord"]).items()
     ]
 
 
