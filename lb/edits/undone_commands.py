@@ -6,7 +6,6 @@ judged by its effect on requests. `docs/reference/changes.md` has the rule for o
 """
 
 from collections.abc import Collection, Iterator, Mapping
-from functools import cache
 from itertools import product
 from math import isclose
 from typing import Final
@@ -28,6 +27,7 @@ from lb.registry.safeguards.withdrawals import Withdrawal, find_withdrawals
 from lb.registry.splits import SUM_TOLERANCE, Shares
 from lb.registry.state import Registry
 from lb.registry.values import BackendEntry, ChangeStamp, UpstreamEntry
+from lb.support.cached_method import cached_method
 from lb.support.fast_dataclass import dataclass, replace
 
 # For each kind of withdrawal, the command that causes it and the one that ends it.
@@ -92,14 +92,10 @@ class _Check:
                 # A file that catches up with a deploy may use its old addresses as it likes.
                 if kind is not Withdrawal.RETIRED or address in new.withdrawals(name):
                     self._withdrawn_in.setdefault(address, set()).add(name)
-        self._returning = cache(self._find_returning)
-        self._revival = cache(self._describe_revival)
-        self._upstream_loss = cache(self._find_upstream_loss)
-        self._promotions = cache(self._find_promotions)
-        self._leased = cache(self._find_leased)
-        self._known = cache(self._find_known)
-        self._permanent = cache(lambda name: _permanent_addresses(old.entry(name)))
-        self._overlap = cache(self._shares_address)
+
+    @cached_method
+    def _permanent(self, name: str) -> set[str]:
+        return _permanent_addresses(self._old.entry(name))
 
     def has_runtime_state(self) -> bool:
         """Return whether there is anything to undo, which is much faster than a comparison."""
@@ -128,8 +124,8 @@ class _Check:
             yield from self._revivals(comparison, previous, targets)
         for previous, targets in pairs:
             for name in sorted(previous - targets) if targets - previous else ():
-                yield from self._upstream_loss(name, targets, self._may_be_rename(comparison, name))
-            yield from self._promotions(previous, targets)
+                yield from self._find_upstream_loss(name, targets, self._may_be_rename(comparison, name))
+            yield from self._find_promotions(previous, targets)
         yield from self._lost_maintenance(comparison)
         yield from self._lost_split(before, after)
 
@@ -140,7 +136,7 @@ class _Check:
     ) -> Iterator[UndoneCommand]:
         for target in sorted(targets):
             is_familiar = any(target in each for each in comparison.host_upstreams)
-            for address in self._returning(previous, target):
+            for address in self._find_returning(previous, target):
                 names = self._withdrawn_in[address]
                 holders = names & previous
                 # If the host already uses the address through `target`, a command for another of its
@@ -153,7 +149,9 @@ class _Check:
                     }  # `safeguards.retirement` decides about an upstream's own list.
                 holders = {name for name in holders if not self._is_reused(name, address, target)}
                 if holders:
-                    yield self._revival(target if target in holders else min(holders), address, target)
+                    yield self._describe_revival(
+                        target if target in holders else min(holders), address, target
+                    )
 
     def _is_reused(self, holder: str, address: str, target: str) -> bool:
         """
@@ -163,16 +161,19 @@ class _Check:
         """
         return (
             self._old.withdrawals(holder)[address] is Withdrawal.RETIRED
-            and (address in self._leased(target) or not self._permanent(holder))
-            and address not in self._known(holder)
+            and (address in self._find_leased(target) or not self._permanent(holder))
+            and address not in self._find_known(holder)
         )
 
+    @cached_method
     def _find_leased(self, target: str) -> set[str]:
         return {each.address for each in self._new.entry(target).backends.values() if each.ttl}
 
+    @cached_method
     def _find_known(self, name: str) -> set[str]:
         return {each.address for each in self._old.entry(name).backends.values()}
 
+    @cached_method
     def _find_returning(self, previous: frozenset[str], target: str) -> list[str]:
         """Return the addresses that some upstream has withdrawn, and that `target` would newly reach."""
         candidates = (each for each in self._new.serving(target) if each in self._withdrawn_in)
@@ -180,6 +181,7 @@ class _Check:
             each for each in candidates if all(each not in self._old.serving(name) for name in previous)
         )
 
+    @cached_method
     def _describe_revival(self, holder: str, address: str, target: str) -> UndoneCommand:
         command, reversal = describe_withdrawal(
             self._old.registry, holder, address, self._old.withdrawals(holder)[address]
@@ -215,9 +217,10 @@ class _Check:
 
     # Other state
 
+    @cached_method
     def _shares_address(self, name: str, target: str) -> bool:
         """Whether `target` has a server of the old upstream `name`. Otherwise it is another service."""
-        known = self._known(name)
+        known = self._find_known(name)
         return any(each.address in known for each in self._new.entry(target).backends.values())
 
     def _may_be_rename(self, comparison: Comparison, name: str) -> bool:
@@ -231,13 +234,14 @@ class _Check:
         is_route_removed = comparison.before.route in old and comparison.before.route not in new
         return not (is_route_removed and successor in old and old[successor] == new[successor])
 
+    @cached_method
     def _find_upstream_loss(
         self, name: str, targets: frozenset[str], may_be_rename: bool
     ) -> list[UndoneCommand]:
         """Return what requests lose if they go to `targets` instead of the upstream `name`."""
         old, new, keep = self._old, self._new, self._keep_name(name)
         reached = frozenset[str]().union(*map(new.serving, targets))
-        is_same_service = any(self._overlap(name, each) for each in targets)
+        is_same_service = any(self._shares_address(name, each) for each in targets)
         is_dropped = name not in new.config.upstream
         if not is_same_service and (reached or not is_dropped or not may_be_rename):
             return []
@@ -263,6 +267,7 @@ class _Check:
             return []
         return [_describe_lost_backend(name, each, keep) for each in added if each.address not in reached]
 
+    @cached_method
     def _find_promotions(self, previous: frozenset[str], targets: frozenset[str]) -> list[UndoneCommand]:
         """Return the backups that a command has made, and that would serve beside a former regular one."""
         old, new, found = self._old, self._new, []
@@ -294,7 +299,7 @@ class _Check:
             return
         if after.status and (not after.site or after.skips_maintenance):
             return  # For example a redirect to HTTPS, which maintenance mode never closes.
-        is_same_service = any(self._overlap(a, b) for a in before.upstreams for b in after.upstreams)
+        is_same_service = any(self._shares_address(a, b) for a in before.upstreams for b in after.upstreams)
         if comparison.is_named or is_same_service or (before.files and before.files == after.files):
             site = before.site
             author = describe_author(self._old.registry.maintenance[site].changed)
@@ -333,7 +338,9 @@ class _Check:
         remaining = dict(after)
         renamed = [name for name in remaining if name not in dict(before)]
         for name, share in before:
-            candidates = [name] if name in remaining else [x for x in renamed if self._overlap(name, x)]
+            candidates = (
+                [name] if name in remaining else [x for x in renamed if self._shares_address(name, x)]
+            )
             equal = (x for x in candidates if isclose(remaining.get(x, -1.0), share, abs_tol=SUM_TOLERANCE))
             if (match := next(equal, None)) is None:
                 return False

@@ -1,0 +1,24 @@
+"""Checking an edit leaves no reference cycle, which would keep a whole old registry in memory."""
+
+import gc
+import weakref
+
+from edits.site_cluster import backends, load_text, site
+from harness.registries import new_registry
+from lb.edits.comparison import Routing
+from lb.edits.undone_commands import find_undone_commands
+
+
+def test_the_routings_are_freed_without_the_garbage_collector() -> None:
+    config = load_text(site("shop", backends("ab"))).config
+    old, new = Routing(config, new_registry()), Routing(config, new_registry())
+    remains = weakref.ref(old), weakref.ref(new)
+
+    gc.disable()
+    try:
+        assert find_undone_commands(old, new) == []
+        del old, new
+
+        assert [each() for each in remains] == [None, None]
+    finally:
+        gc.enable()
