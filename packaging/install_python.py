@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import signal
 import sys
 from pathlib import Path
@@ -36,3 +37,4 @@ async def install(version: str, directory: Path, pins: dict[str, dict[str, list[
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # No traceback; the next run completes the installation.
     asyncio.run(install(sys.argv[1], Path(sys.argv[2]).absolute(), json.loads(CONDA_LOCK.read_text())))
+    os._exit(0)  # The threads of py-rattler can abort the interpreter while it shuts down.
