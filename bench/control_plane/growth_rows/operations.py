@@ -98,7 +98,7 @@ class Subject:
 
 
 def _start(instances: Instances, settings: str) -> list[Subject]:
-    """Start a site with many backends and one with few. An earlier build may lack their `settings`."""
+    """Start instances with many and with few backends. Only the current build must accept `settings`."""
 
     def sites(backends: int, ports: Ports) -> list[Site]:
         text = settings.replace("{listener}", f"plain{ports.plain}")
