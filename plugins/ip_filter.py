@@ -16,7 +16,6 @@ from typing import Final
 
 from lb.builtin.ip_filter.hooks import AddressGate, Allowlist
 from lb.http.relayed_clients import LOCAL_SENDERS, is_named_gateway
-from lb.net.address_lists import AddressList
 from lb.net.ip import client_network
 from lb.net.packed_networks import ALLOW_FILE, DENY_FILE, V6
 from lb.plugin import File, Network, Networks, Plugin, Reply, Request, SettingError, option, reply
@@ -35,7 +34,6 @@ class IpFilter(Plugin["IpFilter.Config"], ExplainsVerdict, FiltersAddresses):
 
     name = "ip_filter"
     traits = PluginTraits(access="address", grants_by_path=False)
-    _files: tuple[AddressList, ...] = ()
 
     @dataclass
     class Config:
@@ -114,13 +112,10 @@ class IpFilter(Plugin["IpFilter.Config"], ExplainsVerdict, FiltersAddresses):
             each.observers.add(self._on_list_change)
 
     def stop(self) -> None:
-        """Stop following the files."""
-        if not self._files:  # This is also the case if `start` has failed.
-            return
+        """Stop following the files, and break the reference cycles."""
         for each in self._files:
             each.observers.discard(self._on_list_change)
-        # A large list has a descriptor, which must not wait for the garbage collector.
-        del self._files, self._deny_files, self._allow_files
+        del self.on_request, self._gate
 
     def _on_list_change(self) -> None:
         self._gate.reset(self._refusal())

@@ -81,8 +81,9 @@ class Mirror(Plugin["Mirror.Config"]):
         self.on_request = RequestCopier(self._sender, config, self.ctx, pool.authority).on_request
 
     def stop(self) -> None:
-        """Close the connections to the mirror."""
+        """Close the connections to the mirror, and break the reference cycles."""
         self._sender.close()
+        del self.on_request, self._sender
 
     def _log_failure(self, reason: str) -> None:
         if self._log_throttle.allow(self.ctx.now()):

@@ -52,6 +52,10 @@ class RedirectMap(Plugin["RedirectMap.Config"], ExplainsVerdict):
         self._redirects = Redirects(table, self._redirect, keeps_query=self.config.keep_query)
         self.on_request = self._redirects.on_request
 
+    def stop(self) -> None:
+        """Break the reference cycles."""
+        del self.on_request, self._redirects
+
     def explain(self, req: Request) -> str:
         """Name the target."""
         target = self._redirects.target_for(req)

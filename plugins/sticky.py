@@ -105,6 +105,10 @@ class Sticky(Plugin["Sticky.Config"]):
         hooks = AffinityHooks(self, self._by_token, config.cookie, config.header)
         self.on_request, self.on_response = hooks.on_request, hooks.on_response
 
+    def stop(self) -> None:
+        """Break the reference cycles."""
+        del self.on_request, self.on_response
+
     def tag_session(self, req: Request, res: Response, session: str) -> None:
         """Append the affinity token to the session ID in a response."""
         header = self.config.header

@@ -11,16 +11,16 @@ class Shared[T]:
 
     The request continues if its waiters are cancelled. Otherwise a client that resets one request
     after another could cause unlimited requests to that server.
+    It does not store the function, because a method would form a reference cycle with its object.
     """
 
-    def __init__(self, fetch: Callable[[], Coroutine[Any, Any, T]]) -> None:
-        self._fetch = fetch
+    def __init__(self) -> None:
         self._task: asyncio.Task[T] | None = None
 
-    async def result(self) -> T:
-        """Await the call in progress, or start a new one. Return its result or raise its error."""
+    async def result(self, fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Await the call in progress, or start `fetch`. Return its result or raise its error."""
         if self._task is None:
-            self._task = asyncio.get_running_loop().create_task(self._fetch())
+            self._task = asyncio.get_running_loop().create_task(fetch())
             self._task.add_done_callback(self._on_done)
         return await asyncio.shield(self._task)
 

@@ -1,5 +1,6 @@
 """A reload runs a full garbage collection, which pauses the worker, only if that may be urgent."""
 
+import gc
 import os
 from collections.abc import Iterator
 from dataclasses import replace
@@ -14,7 +15,7 @@ from harness.worker_config import build_worker_config
 from lb.config.load import load
 from lb.ipc.snapshots.worker_config import plugins_and_pages_by_digest
 from lb.model import PluginCode, PluginUse, WorkerConfig
-from lb.plugin.loader import source_digest
+from lb.plugin.loader import MODULE_PREFIX, source_digest
 from lb.proxy.plugins import host
 from lb.proxy.sockets import deadlines
 from lb.support.gc_control import gc_paused
@@ -45,6 +46,10 @@ ENTRIES = {
     "sticky": f'{{ use = "sticky", secret = "{SECRET}" }}',
     "trace": '{ use = "trace", endpoint = "http://ORIGIN/v1/traces" }',
 }
+WITH_EXEMPTIONS = {  # These have another request hook.
+    f"{name}-exempt": ENTRIES[name].removesuffix("}") + ', exempt = "192.0.2.1" }'
+    for name in ("authorize", "basic_auth", "forward_auth", "jwt", "oidc")
+}
 CONFIG = """
 plugins.use = [{entries}]
 listener.web = {{ address = "127.0.0.1:8080", upstream = "app" }}
@@ -60,8 +65,10 @@ def collections(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[None]]:
     monkeypatch.setattr(deadlines, "TICK_S", 0.02)
     monkeypatch.setattr(host, "RELEASE_S", 0.2)
     monkeypatch.setattr(host, "gc", SimpleNamespace(collect=lambda: calls.append(None)))
+    earlier = gc.get_objects()  # What other tests have left must not become garbage during this one.
     with gc_paused():
         yield calls
+    del earlier
 
 
 @pytest.fixture
@@ -77,14 +84,26 @@ def apply(proxy: Proxy, config: WorkerConfig, sources: dict[str, bytes]) -> None
     until(lambda: proxy.call(lambda: not (plugins._stopped or plugins._retired or plugins._gc_due)))
 
 
-@pytest.mark.parametrize("name", BUILTIN_TRAITS)
+def objects_in_cycles() -> set[str]:
+    """Collect garbage, and return the types of Accord and its plugins that only the collector could free."""
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    gc.collect()
+    gc.set_debug(0)
+    kinds = {type(each) for each in gc.garbage}
+    gc.garbage.clear()
+    return {each.__qualname__ for each in kinds if each.__module__.startswith(("lb.", MODULE_PREFIX))}
+
+
+@pytest.mark.parametrize(
+    "entries", [*ENTRIES.values(), *WITH_EXEMPTIONS.values()], ids=[*ENTRIES, *WITH_EXEMPTIONS]
+)
 def test_new_settings_of_a_builtin_plugin_need_no_collection(
-    name: str, origin: Origin, collections: list[None], tmp_path: Path
+    entries: str, origin: Origin, collections: list[None], tmp_path: Path
 ) -> None:
     path, passwords = tmp_path / "lb.toml", tmp_path / "passwords"
     passwords.write_text("ann:$apr1$abcdefgh$0123456789abcdefghijk.\n")
     passwords.chmod(0o600)
-    path.write_text(CONFIG.format(entries=ENTRIES[name], origin="ORIGIN").replace("ORIGIN", origin.address))
+    path.write_text(CONFIG.format(entries=entries, origin="ORIGIN").replace("ORIGIN", origin.address))
     config = load(str(path), {}).config
     built, sources = build_worker_config(config, "test", "lb-0"), plugins_and_pages_by_digest(config)
     with Proxy([origin]) as proxy:
@@ -94,6 +113,7 @@ def test_new_settings_of_a_builtin_plugin_need_no_collection(
         collections.clear()  # The modules of earlier tests have been unloaded.
         descriptors = len(os.listdir("/proc/self/fd"))
         proxy.talk(GET_CLOSE)
+        proxy.call(gc.collect)
 
         changed = tuple(replace(use, settings=use.settings + " ") for use in first.plugins)
         apply(proxy, replace(first, plugins=changed), sources)
@@ -101,6 +121,22 @@ def test_new_settings_of_a_builtin_plugin_need_no_collection(
         assert not collections
         proxy.call(proxy.backends[0].pool.close_idle_connections)
         until(lambda: len(os.listdir("/proc/self/fd")) <= descriptors, "the old plugin's descriptors")
+        assert not proxy.call(objects_in_cycles)
+
+
+def test_every_builtin_plugin_is_tested() -> None:
+    assert ENTRIES.keys() == BUILTIN_TRAITS.keys()
+
+
+def test_removed_upstream_needs_no_collection(origin: Origin, collections: list[None]) -> None:
+    with Proxy([origin]) as proxy:
+        proxy.talk(GET_CLOSE)
+        proxy.call(gc.collect)
+
+        apply(proxy, replace(proxy._plans, upstreams=(), routes=(), listeners=()), {})
+
+        until(lambda: not proxy.server.config.removed_upstreams)
+        assert not proxy.call(objects_in_cycles)
 
 
 @pytest.mark.parametrize(("hooks", "expected"), [(PLAIN, 0), (CYCLIC, 1)])
