@@ -1,5 +1,6 @@
 """The work of drains, `lb status` and `lb explain` in an upstream with many backends, as counts of calls."""
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -8,7 +9,7 @@ from admin.test_sites import configure, run
 from harness.admin_api import AdminHarness
 from lb.admin.stats.backend_status import StatusReader
 from lb.cli.toolkit.admin_client import AdminClient
-from lb.cli.traffic.drain_wait import poll_upstreams
+from lb.cli.traffic.drain_wait import GroupPoller
 from lb.model import ZoneMap
 from lb.registry import place_index
 from lb.telemetry.metrics import MetricsSnapshot
@@ -67,11 +68,20 @@ def test_waiting_includes_a_backend_that_has_been_removed(many: AdminHarness) ->
     meters = many.instance.meters
     meters.view[meters.gauge("lb_backend_requests_in_flight", upstream="big", backend="10.0.1.1:80")] = 2
 
-    poll = poll_upstreams(AdminClient(many.address), {"big": ["10.0.0.7:80", "10.0.1.1:80"]})
+    poll = GroupPoller({"machine": "10.0.1.1"}, []).poll(AdminClient(many.address))
 
     assert [(each.backend, each.view["in_flight"]) for each in poll.uses if each.view.get("in_flight")] == [
         ("big 10.0.1.1:80", 2)
     ]
+
+
+def test_waiting_looks_for_removed_backends_until_every_member_has_responded() -> None:
+    responses = [{"backends": {}, "unreachable": ["b"]}, {"backends": {}, "unreachable": []}]
+    client = SimpleNamespace(get=lambda *_, **__: responses.pop(0))
+    poller = GroupPoller({"zone": "far"}, [])
+
+    assert [poller.poll(client).unreachable for _ in range(3)] == [["b"], [], []]
+    assert not responses
 
 
 def test_a_drain_avoids_the_slow_steps_for_most_backends(

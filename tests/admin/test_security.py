@@ -99,6 +99,7 @@ MAY = {
     "PUT /v1/splits/{name}": "wa",
     "DELETE /v1/splits/{name}": "wa",
     "PATCH /v1/backends": "wa",
+    "GET /v1/removed-backends": "wa",
     "POST /v1/upstreams/{upstream}/reset": "a",
     "PUT /v1/upstreams/{upstream}/primary": "wa",
     "PUT /v1/sites/{name}/maintenance": "wa",

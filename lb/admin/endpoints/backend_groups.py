@@ -1,4 +1,4 @@
-"""`PATCH /v1/backends`: take a machine or a zone out of service, or return it."""
+"""Takes a machine or a zone out of service, finds its last requests, and returns it to service."""
 
 import asyncio
 import secrets
@@ -40,7 +40,7 @@ TIMED_BACKENDS_MAX: Final = 1_000  # Below `PLACES_LEVEL`, each backend of a tim
 
 
 class BackendGroupHandlers(WriteHandlers):
-    """The handler that drains or enables a machine or a zone."""
+    """The handlers that drain or enable a machine or a zone."""
 
     def __init__(self, instance: ControllerApi, writes: RegistryWriter, figures: ClusterFigures) -> None:
         super().__init__(instance, writes)
@@ -67,11 +67,20 @@ class BackendGroupHandlers(WriteHandlers):
             "backends": backends,
             "warnings": selection.warnings,
         }
-        if body["state"] == "draining":
-            stats = await self._figures.stats(ALL_INSTANCES, fresh=True)
-            if leaving := await run_in_thread(lambda: _leaving(stats.figures.totals, after, selection)):
-                result["leaving"] = leaving
         return respond({**result, **confirmation_dict(instance)})
+
+    @Operation("GET", "/v1/removed-backends", Permission.WRITE, params="machine zone")
+    async def removed_backends(self, request: web.Request) -> JsonResponse[api.RemovedBackends]:
+        """List the removed backends that may still have requests on a machine or in a zone."""
+        instance = self._instance
+        selection = await select_place(instance, request.query.get("machine"), request.query.get("zone"))
+        stats = await self._figures.stats(ALL_INSTANCES, fresh=True)
+        answers = dict.fromkeys(stats.members.received, True)
+        result: api.RemovedBackends = {
+            "backends": await run_in_thread(lambda: _leaving(stats.figures.totals, selection)),
+            "unreachable": list(instance.cluster.member.unconfirmed(answers).unreachable),
+        }
+        return respond(result)
 
     async def _change_until_checked(
         self, request: web.Request, body: api.GroupPatch
@@ -91,7 +100,7 @@ class BackendGroupHandlers(WriteHandlers):
             await linearize_read(instance)
         except ApiProblem as problem:
             raise ApiProblem(problem.code, problem.message, "see `lb cluster status`") from None
-        selection = await select_place(instance, body)
+        selection = await select_place(instance, body.get("machine"), body.get("zone"))
         if not selection.backends and not selection.stored_keys():
             hint = "; ".join([*selection.warnings, "`lb backend list` shows all backends"])
             raise ApiProblem("not-found", f"{selection.key} has no backend", hint)
@@ -198,10 +207,10 @@ def _selected_backends(
             yield name, backend, list(selection.index.of_endpoints(backend.address, endpoints))
 
 
-def _leaving(reading: MetricsSnapshot, registry: Registry, selection: Selection) -> dict[str, list[str]]:
+def _leaving(reading: MetricsSnapshot, selection: Selection) -> dict[str, list[str]]:
     """Return, by upstream, the removed backends whose last requests may run in the selected place."""
     leaving: dict[str, list[str]] = {}
-    for name, entry in registry.upstreams.items():
+    for name, entry in selection.registry.upstreams.items():
         for key in (each["address"] for each in removed_backends_in_flight(reading, name, entry)):
             # Only its key remains of a removed backend, and a name does not show where that was.
             if ":" not in key or needs_resolving(key) or selection.index.of_address(key):

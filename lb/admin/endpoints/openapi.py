@@ -158,6 +158,8 @@ PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
             bool,
             "Return only configured upstreams with a backend that is unusable or still being checked.",
         ),
+        "machine": (NonEmpty, "A machine's IP address or host name. Give either this or `zone`."),
+        "zone": (NonEmpty, "A name from the config's `[zones]`."),
         "upstream": (NonEmpty, "Return only this upstream."),
         "find": (str, "Return only backends whose name or address contains this string."),
         "limit": (Limit, "Maximum number of backends or changes. Backends with problems come first."),

@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass, field
 
-from lb.admin import api_types as api
 from lb.admin.api_types.problem_details import ApiProblem, BadRequest
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.config.values.addresses import is_host_name, is_host_name_or_ip
@@ -48,14 +47,14 @@ class Selection:
         return [key for key, row in rows.items() if key.startswith(MACHINE) and own & set(row.networks)]
 
 
-async def select_place(instance: ControllerApi, body: api.GroupPatch) -> Selection:
-    """Return what a request selects. Raise ApiProblem if it does not name a machine or a zone."""
-    if ("machine" in body) == ("zone" in body):
-        raise BadRequest('the body must have either "machine" or "zone"')
-    if "machine" in body:
-        key, networks = await _find_machine(instance, body["machine"])
+async def select_place(instance: ControllerApi, machine: str | None, zone: str | None) -> Selection:
+    """Return what a request selects. Raise ApiProblem if it does not name one machine or zone."""
+    if machine is not None and zone is None:
+        key, networks = await _find_machine(instance, machine)
+    elif zone is not None and machine is None:
+        key, networks = _find_zone(instance, zone)
     else:
-        key, networks = _find_zone(instance, body["zone"])
+        raise BadRequest('the request must have either "machine" or "zone"')
     registry = instance.store.registry
     if len(registry.members) <= 1:
         networks = Networks(networks.shared + networks.local)

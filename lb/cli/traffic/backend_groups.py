@@ -12,7 +12,7 @@ from lb.cli.toolkit.completion import backend_names, upstream_names
 from lb.cli.toolkit.options import QUERY_META_KEY, combine_options
 from lb.cli.toolkit.output import echo_err, format_count, format_utc, print_result, print_table
 from lb.cli.toolkit.writes import finish_write, is_waiting
-from lb.cli.traffic.drain_wait import poll_upstreams, wait_drained
+from lb.cli.traffic.drain_wait import GroupPoller, wait_drained
 from lb.errors import UsageError
 
 GROUP_TIMEOUT_S: Final = 120.0  # The request waits for DNS, and for other drains.
@@ -86,10 +86,8 @@ def drain_group(group: Group, *, dry_run: bool) -> None:
         finish_write(data, partial(_print_backends, data), summary)
         return
     print_result(data, partial(_print_backends, data), summary)
-    keys = {name: list(removed) for name, removed in data.get("leaving", {}).items()}
-    for each in data["backends"]:
-        keys.setdefault(each["upstream"], []).append(each["backend"])
-    wait_drained(str(group), data["revision"], lambda instance: poll_upstreams(instance, keys))
+    poller = GroupPoller({group.kind: group.name}, data["backends"])
+    wait_drained(str(group), data["revision"], poller.poll)
 
 
 def enable_group(group: Group, *, dry_run: bool) -> None:

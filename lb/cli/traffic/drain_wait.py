@@ -41,11 +41,36 @@ def poll_backend(instance: AdminClient, upstream: str, address: str) -> Poll:
     return Poll([Use(upstream, address, *each) for each in views.items()], data.get("unreachable", []))
 
 
-def poll_upstreams(instance: AdminClient, keys_by_upstream: Mapping[str, Sequence[str]]) -> Poll:
-    """Ask every member about the backends of a machine or a zone."""
-    polls = [poll for each in keys_by_upstream.items() for poll in _poll_some(instance, *each)]
-    unreachable = {member for poll in polls for member in poll.unreachable}
-    return Poll([use for poll in polls for use in poll.uses], sorted(unreachable))
+class GroupPoller:
+    """Polls the backends of a machine or a zone, including removed ones that still have requests."""
+
+    def __init__(self, place: Mapping[str, str], backends: Sequence[api.GroupBackend]) -> None:
+        self._place = place
+        self._knows_removed = False
+        self._keys: dict[str, dict[str, None]] = {}  # By upstream, in order.
+        for each in backends:
+            self._keys.setdefault(each["upstream"], {})[each["backend"]] = None
+
+    def poll(self, instance: AdminClient) -> Poll:
+        """Ask every member about the backends."""
+        # The search reads the figures of all backends, so it ends once every member has taken part.
+        silent = [] if self._knows_removed else self._add_removed(instance)
+        self._knows_removed = not silent
+        polls = [poll for name, keys in self._keys.items() for poll in _poll_some(instance, name, list(keys))]
+        unreachable = {*silent, *(member for poll in polls for member in poll.unreachable)}
+        return Poll([use for poll in polls for use in poll.uses], sorted(unreachable))
+
+    def _add_removed(self, instance: AdminClient) -> list[str]:
+        """Add the removed backends that have requests. Return the members that did not respond."""
+        try:
+            data = instance.get(api.RemovedBackends, "/v1/removed-backends", **self._place)
+        except ApiProblemError as error:
+            if error.code != "not-found":
+                raise
+            return []  # An operator may drain a machine before its instance is upgraded.
+        for name, keys in data["backends"].items():
+            self._keys.setdefault(name, {}).update(dict.fromkeys(keys))
+        return data["unreachable"]
 
 
 def _poll_some(instance: AdminClient, upstream: str, keys: Sequence[str]) -> list[Poll]:

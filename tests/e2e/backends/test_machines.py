@@ -4,6 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 from e2e.conftest import Make, MakeGroup
+from harness.daemons.cluster import suspended
 from harness.daemons.daemon import WAIT_TIMEOUT_S, Backend, Daemon, until
 from harness.daemons.programs import lb
 from lb.errors import ExitCode
@@ -113,3 +114,23 @@ def test_a_cluster_waits_for_every_upstream_and_member(group: MakeGroup) -> None
         assert held.result().text == "slow"
         assert "machine 127.0.0.2 has no requests left" in lb(first, *words, "30s").err
         assert drained(second) == {"api 127.0.0.2:1", f"web {slow.address}"}
+
+
+def test_waiting_finds_the_removed_backend_of_another_member(group: MakeGroup) -> None:
+    with closing(Backend("slow", "127.0.0.2")) as slow, ThreadPoolExecutor() as pool:
+        text = config(api=["127.0.0.2:1", "127.0.0.1:1"], web=[slow.address])
+        first, _, late = group(text, "abc").start()
+        held = pool.submit(late.ask, "/hold")
+        assert slow.holding.wait(WAIT_TIMEOUT_S)
+        assert lb(first, "backend", "remove", "web", slow.address, "--force", "--wait", "30s").status == 0
+        path = "/v1/removed-backends?machine=127.0.0.2"
+        until(lambda: first.admin(path).json()["backends"] == {"web": [slow.address]}, "the request counts")
+
+        with suspended(late.controller()):
+            assert first.admin(path).json() == {"backends": {}, "unreachable": ["c"]}
+        early = lb(first, "backend", "drain", "--machine", "127.0.0.2", "--wait", "3s")
+        slow.hold.set()
+        done = lb(first, "backend", "drain", "--machine", "127.0.0.2", "--wait", "30s")
+
+        assert (held.result().status, done.status, early.status) == (200, 0, ExitCode.UNCONFIRMED)
+        assert f"1 request to web {slow.address}" in early.err
