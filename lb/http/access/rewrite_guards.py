@@ -29,6 +29,7 @@ from lb.http.access.exposes import (
 from lb.http.access.file_readings import INDEX_NAMES, SCRIPT_EXTENSIONS, find_avoided_file_routes
 from lb.http.access.format_suffixes import find_avoided_format_routes
 from lb.http.access.loose_paths import apply_rate_limits, find_avoided_routes
+from lb.http.access.plain_prefixes import SitePaths
 from lb.http.access.rewrite_analysis import (
     Reversal,
     Source,
@@ -138,12 +139,14 @@ class Entrance:
         claims: The targets that these may protect through an irreversible rewrite.
         escaped: The segments with escapes that the rewrites produce, by their decoded and folded text.
         scripts: The front controllers that the rewrites put before the path of a page.
+        plain_mount: Its only route, if no rule concerns the prefix that it strips; see `plain_prefixes`.
     """
 
     __slots__ = (
         "claims",
         "escaped",
         "names",
+        "plain_mount",
         "prefix",
         "protecting",
         "reversals",
@@ -162,6 +165,7 @@ class Entrance:
         self.names = {each.name for each in routes}
         self.protecting: list[Route] = []
         self.claims: list[Claim] = []
+        self.plain_mount: Route | None = None
         starts = [split_at_script((each.add or each.new_path.texts[0]) + "/", PHP_INDEX) for each in rules]
         written = "/".join([text for each in rules for text in [each.add, *each.new_path.texts]]).split("/")
         self.escaped = {
@@ -243,9 +247,14 @@ class RewriteGuardFactory:
                 groups.setdefault((root, prefix, rewrites), []).append(route)
         refusing = [each for each in routes if refuses(each) and each.internal_files is None]
         found: dict[str, list[Entrance]] = {}
+        paths = SitePaths(routes)
         for (root, prefix, _), members in groups.items():
             rules = path_rewrite_rules(self.plugins_of(listener, members[0]))
-            found.setdefault(root, []).append(Entrance(root, prefix, rules, members, refusing))
+            entrance = Entrance(root, prefix, rules, members, refusing)
+            is_simple = not on_disk and len(members) == 1 and not entrance.claims
+            if is_simple and entrance.protecting and paths.is_plain_mount(members[0], rules):
+                entrance.plain_mount = members[0]
+            found.setdefault(root, []).append(entrance)
         return found
 
 
@@ -257,6 +266,7 @@ class RewriteGuard:
         status: The status of a refusal. A static file that is withheld looks like a missing one.
         peers: The entrances to the same upstream or directory, including the route's own.
         stricter: The entrances with a rewrite, and with protection that the route lacks.
+        distinct: The same, but with only one of those that would always give the same result.
         has_routed_readings: Routing applies the rules for every reading of the route's URLs.
     """
 
@@ -281,6 +291,7 @@ class RewriteGuard:
         self.stricter = [
             each for each in related if any(refuses_or_checks(rule, route) for rule in each.protecting)
         ]
+        self.distinct = _distinct_entrances(self.stricter, route)
         own = Match(MatchKind.FORWARD, route, route.upstream)
         is_exception = own.route_has_ambiguous_chars or own.route_has_encoded_punctuation
         self.has_routed_readings = own.may_reach_backend and not is_exception
@@ -358,7 +369,7 @@ class _Search:
             name = path[len(unread_prefix(guard.prefix, self._url, path)) :]
             target = guard.prefix + name
             refusal = self._check_own_path(target) if is_rewritten else None
-            for entrance in guard.stricter:
+            for entrance in guard.distinct:
                 for root in guard.roots:
                     if refusal is None and is_below(root + name, entrance.root):
                         refusal = self._check_entrance(entrance, target, (root + name)[len(entrance.root) :])
@@ -502,6 +513,20 @@ def target_roots(route: Route, *, on_disk: bool) -> list[str]:
         remote = route.fastcgi.root or (route.files.directory if route.files is not None else "")
         found += [f"{name}:{remote}" for name in upstreams]
     return [each.rstrip("/") for each in found]
+
+
+def _distinct_entrances(entrances: list[Entrance], route: Route) -> list[Entrance]:
+    """Leave out all but the first of the plain mounts of a root that add no check to those of `route`."""
+    found: list[Entrance] = []
+    seen: set[tuple[str, tuple[str, ...]]] = set()
+    for each in entrances:
+        mount = each.plain_mount
+        if mount is None or missing_checks(mount, route):
+            found.append(each)
+        elif (each.root, mount.hosts) not in seen:
+            seen.add((each.root, mount.hosts))
+            found.append(each)
+    return found
 
 
 def _has_route(entrances: list[Entrance], route: Route | None) -> bool:
