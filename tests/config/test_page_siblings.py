@@ -54,6 +54,16 @@ def test_the_suggested_patterns_cover_the_siblings(
     assert {site.request(url).route.name for url in siblings} <= {"shop.admin", "shop._deny"}
 
 
+@pytest.mark.parametrize("rule", [DENY, ROUTE], ids=["deny", "route"])
+def test_a_rule_for_all_directories_does_not_concern_the_home_page(workdir: ConfigDir, rule: str) -> None:
+    write_files(workdir, "index.html index.txt d/index.html")
+
+    site = GuardedSite(workdir, SITE + rule.replace("PATHS", "'~^/[a-z]+/'"), {"index.html": "index.html"})
+
+    assert not site.warnings
+    assert site.request("/").refusal is None
+
+
 @pytest.mark.parametrize(
     ("files", "more"),
     [

@@ -54,6 +54,7 @@ from lb.http.access.file_places import (
     partial_mounts,
     served_url,
     serves_name,
+    takes_index_for_directory,
     url_aliases,
 )
 from lb.http.access.file_readings import find_avoided_file_routes
@@ -631,7 +632,9 @@ class FileAccessChecker:
             matches += matches_behind_deny(tables, path, method, values)
         elif is_loose:
             tables = router.tables_for_host(self._listener, request.host)
-            matches += find_avoided_routes(tables, path, method, values, matches[0], router.maintenance)
+            for each in find_avoided_routes(tables, path, method, values, matches[0], router.maintenance):
+                if each.route is not None and not takes_index_for_directory(each.route, path):
+                    matches.append(each)
         return [each.route for each in matches if each.route and each.route.name != self._route.name]
 
     def _find_route(self, request: RoutingInputs, path: str, method: str) -> Route | None:
