@@ -72,15 +72,16 @@ class BackendGroupHandlers(WriteHandlers):
     @Operation("GET", "/v1/removed-backends", Permission.WRITE, params="machine zone")
     async def removed_backends(self, request: web.Request) -> JsonResponse[api.RemovedBackends]:
         """List the removed backends that may still have requests on a machine or in a zone."""
-        instance = self._instance
-        selection = await select_place(instance, request.query.get("machine"), request.query.get("zone"))
+        machine, zone = request.query.get("machine"), request.query.get("zone")
+        return respond(await self._find_removed(await select_place(self._instance, machine, zone)))
+
+    async def _find_removed(self, selection: Selection) -> api.RemovedBackends:
         stats = await self._figures.stats(ALL_INSTANCES, fresh=True)
         answers = dict.fromkeys(stats.members.received, True)
-        result: api.RemovedBackends = {
+        return {
             "backends": await run_in_thread(lambda: _leaving(stats.figures.totals, selection)),
-            "unreachable": list(instance.cluster.member.unconfirmed(answers).unreachable),
+            "unreachable": list(self._instance.cluster.member.unconfirmed(answers).unreachable),
         }
-        return respond(result)
 
     async def _change_until_checked(
         self, request: web.Request, body: api.GroupPatch
@@ -102,8 +103,7 @@ class BackendGroupHandlers(WriteHandlers):
             raise ApiProblem(problem.code, problem.message, "see `lb cluster status`") from None
         selection = await select_place(instance, body.get("machine"), body.get("zone"))
         if not selection.backends and not selection.stored_keys():
-            hint = "; ".join([*selection.warnings, "`lb backend list` shows all backends"])
-            raise ApiProblem("not-found", f"{selection.key} has no backend", hint)
+            await self._require_last_requests(selection, body)
         command = SetPlace(
             key=selection.key,
             is_out=body["state"] == "draining",
@@ -111,6 +111,18 @@ class BackendGroupHandlers(WriteHandlers):
             **self._writes.common_command_fields(request),
         )
         return selection, await (self._drain if command.is_out else self._enable)(request, command, selection)
+
+    async def _require_last_requests(self, selection: Selection, body: api.GroupPatch) -> None:
+        """Refuse a place without backends, which is usually a typo, unless a drain has requests to await."""
+        notes = [*selection.warnings]
+        if body["state"] == "draining":
+            removed = await self._find_removed(selection)
+            if removed["backends"]:
+                return
+            if names := ", ".join(removed["unreachable"]):
+                notes.append(f"these members did not respond, and may still have requests there: {names}")
+        hint = "; ".join([*notes, "`lb backend list` shows all backends"])
+        raise ApiProblem("not-found", f"{selection.key} has no backend", hint)
 
     async def _drain(self, request: web.Request, command: SetPlace, selection: Selection) -> Registry:
         registry = selection.registry

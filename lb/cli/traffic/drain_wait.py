@@ -24,6 +24,7 @@ class Use(NamedTuple):
     backend: str
     member: str
     view: api.BackendView
+    is_removed: bool = False
 
 
 class Poll(NamedTuple):
@@ -103,7 +104,8 @@ def _poll_all(instance: AdminClient, upstream: str, keys: Sequence[str]) -> Poll
                 view: api.BackendView = {**seen["backends"].get(key, {}), "revision": seen["revision"]}
                 uses.append(_use(upstream, key, member, view))
         if key in leaving:  # It was removed, before the wait or during it.
-            uses.append(_use(upstream, key, "the instances", {"in_flight": leaving[key]}))
+            view = {"in_flight": leaving[key]}
+            uses.append(Use(upstream, f"{upstream} {key}", "the instances", view, is_removed=True))
     return Poll(uses, data["unreachable"])
 
 
@@ -161,7 +163,9 @@ def _report(subject: str, uses: Sequence[Use], *, is_idle: bool) -> None:
             for each in uses
             if each.view.get("in_flight")
         )
-        hint = "wait longer, lower drain.timeout and reload, or abort them with `lb backend remove --now`"
+        hint = "wait longer, or lower drain.timeout and reload"
+        if not any(each.is_removed for each in uses):  # A backend cannot be removed twice.
+            hint = "wait longer, lower drain.timeout and reload, or abort them with `lb backend remove --now`"
         latest = max((each.view for each in uses), key=_seconds_until_closed, default=None)
         if closing := latest and _describe_closing(latest):
             hint = f"{closing}; {hint}"

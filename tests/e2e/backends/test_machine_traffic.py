@@ -114,6 +114,26 @@ def test_waiting_includes_a_backend_that_was_removed_before(
     assert f"1 request to app {name or first}" in early.err
 
 
+def test_waiting_works_after_the_last_backend_was_removed(machines: list[Backend], daemon: Make) -> None:
+    one = daemon(config([machines[0].address], '[route.app]\nupstream = "app"\n'), workers=1).start()
+
+    with ThreadPoolExecutor() as pool:
+        held = pool.submit(one.ask, "/hold")
+        assert machines[0].holding.wait(WAIT_TIMEOUT_S)
+        until(lambda: backends_of(one)[machines[0].address]["in_flight"], "the request counts")
+        succeed(one, "backend", "remove", "app", machines[0].address, "--force")
+        mistyped = lb(one, "backend", "drain", "--machine", "127.0.0.111", "--wait", "1s")
+        early = lb(one, "backend", "drain", *FIRST, "--wait", "1s")
+        machines[0].hold.set()
+        succeed(one, "backend", "drain", *FIRST, "--wait", "30s")
+
+    assert (held.result().status, mistyped.status) == (200, ExitCode.MISSING)
+    assert early.status == ExitCode.UNCONFIRMED
+    assert f"1 request to app {machines[0].address}" in early.err
+    assert "--now" not in early.err
+    succeed(one, "backend", "enable", *FIRST)
+
+
 def test_sessions_and_panic_mode_leave_a_machine_alone(machines: list[Backend], daemon: Make) -> None:
     route = '[route.app]\npath = "/"\nupstream = "app"\n'
     route += 'plugins = { use = "sticky", secret = "a secret of some length" }\n'
