@@ -280,6 +280,8 @@ def _suggest_prefix_or_regex(text: str) -> str:
     if "*" not in prefix:
         if prefix.endswith("/."):  # Either the regular expression `.*`, or a glob for dotfiles.
             return f"{suggestion_hint(prefix[:-1])} for all paths below it, or {_DOTFILES_HINT}"
+        if prefix.endswith((".", "-", "_")):  # It ends within a name, but a prefix matches whole segments.
+            return f"{suggestion_hint(f'~^{re.escape(prefix)}')} for all paths that start so"
         hint = f'{suggestion_hint(prefix)}: a path matches as a prefix without "*"'
         if not prefix.endswith("/"):
             hint += f"; to match longer names too, {suggestion_hint(f'~^{re.escape(prefix)}')}"
