@@ -9,7 +9,7 @@ from functools import lru_cache
 from importlib import import_module
 from typing import Any, Final
 
-from lb.http.regex_syntax import TURKISH_I, required_text, translate
+from lb.http.regex_syntax import TURKISH_I, required_text, required_texts, translate
 from lb.http.regex_work import OverlapWork
 from lb.http.work_budget import SHORT_PATH_CHARS_MAX, STEP_WORK, charge, remembered
 
@@ -86,6 +86,14 @@ def compile_regex(source: str) -> Regex:
     return Regex(source)
 
 
+def _prefilter_texts(sources: Sequence[str]) -> list[str]:
+    """Return a few texts, of which every ASCII match of one of the expressions contains at least one."""
+    if len(sources) > _PREFILTERED_SOURCES_MAX:
+        return [""]
+    precise = [text for each in sources for text in required_texts(each)]
+    return precise if len(precise) <= _PREFILTERED_SOURCES_MAX else [required_text(each) for each in sources]
+
+
 class RegexSet:
     """Finds, in one pass over a text, which of several expressions that `compile_regex` accepts match it."""
 
@@ -97,8 +105,7 @@ class RegexSet:
         options.max_mem += SET_MEMBER_MEMORY_MAX * len(sources)
         combined = re2.Set.SearchSet(options)
         self._sources = sources
-        is_small = len(sources) <= _PREFILTERED_SOURCES_MAX
-        self._required: list[str] = [required_text(each) for each in sources] if is_small else [""]
+        self._required: list[str] = _prefilter_texts(sources)
         self._match: Any = None
         translated = ["".join(translate(each)) for each in sources]
         self._overlaps = [each for each in map(overlap_work, translated) if each.repetitions]

@@ -123,6 +123,26 @@ def required_text(source: str) -> str:
     return max(runs, key=len).lower()
 
 
+def required_texts(source: str) -> list[str]:
+    """Like `required_text`, but a match contains only one of them: `[.](a|b)$` gives `.a` and `.b`."""
+    tokens = _TOKEN.findall(source)
+    opening = next((at for at, token in enumerate(tokens) if token in ("(", "(?:")), len(tokens))
+    if ")" not in tokens[opening:]:
+        return [required_text(source)]
+    closing = tokens.index(")", opening)
+    before, inside, after = tokens[:opening], tokens[opening + 1 : closing], tokens[closing + 1 :]
+    may_repeat = bool(after) and (after[0][0] in "*+?{" or after[0][:2] == "(?")
+    if may_repeat or not all(each == "|" or _LITERAL.fullmatch(each) for each in inside):
+        return [required_text(source)]
+    choices = [""]
+    for token in inside:
+        if token == "|":
+            choices.append("")
+        else:
+            choices[-1] += token
+    return [required_text("".join([*before, each, *after])) for each in choices]
+
+
 def _translate_token(token: str, *, ignores_case: bool) -> str:
     if token == "$":
         return r"(?:\n?$)"

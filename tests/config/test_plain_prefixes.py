@@ -14,11 +14,16 @@ from lb.http.work_budget import WorkBudget
 SHOP = '[site.shop]\nhost = "shop.test"\ntls = false\nbackends = "127.0.0.1:8000"\n'
 OFFICE = '{ use = "ip_filter", allow = "10.0.0.0/8" }'
 SIGNED = "/0123456789abcdefghijklmnopq=/300x200/filters:format(webp)/https%3A%2F%2Fa.test%2Fb%2520c%2Fd.e.jpg"
+ENCODED_TWICE = "/https%3A%2F%2Fa.test" + "%2Fsummer%2520sale" * 9 + ".jpg%3Fwidth%3D1200"
 PREFIXES = ["/a", "/b", "/c", "/admin", "/api/v1", "/Old", "/x.sql"]
 DENIED = [
     "~[.](sql|bak)$",
     r"~/\.(?!well-known/)",
     "~^.*[.]sql$",
+    "~^/.+[.]sql$",
+    "~^(.*)/[.]",
+    "~^/.*b/tmp",
+    "~^.+?/tmp",
     "~(?i)/ADMIN/",
     "~^/(admin|tmp)/",
     "~^/b/tmp",
@@ -99,7 +104,7 @@ def test_generated_sites(workdir: ConfigDir, seed: int) -> None:
         urls = [generate_url(rng) for _ in range(40)]
         route = next(each for each in site.config.routes if each.name.endswith("m0"))
         guard = site.rewrite_guards.for_route(site.listener, route, on_disk=False)
-        shortened += guard is not None and guard.distinct != guard.stricter
+        shortened += guard is not None and len(guard.distinct) < len(guard.stricter)
 
         outcomes = {url: outcome_of(site, url) for url in urls}
 
@@ -108,11 +113,12 @@ def test_generated_sites(workdir: ConfigDir, seed: int) -> None:
     assert shortened
 
 
-@pytest.mark.parametrize("deny", ["[.](sql|bak)$", r"/\.(?!well-known/)", "^/(admin|tmp)/", r"^.*\.sql$"])
-def test_a_signed_url_stays_within_the_budget(workdir: ConfigDir, deny: str) -> None:
+@pytest.mark.parametrize("deny", ["[.](sql|bak)$", r"/\.(?!well-known/)", "^/(admin|tmp)/", r"^/.*\.sql$"])
+@pytest.mark.parametrize("url", [SIGNED, ENCODED_TWICE], ids=["signed", "encoded"])
+def test_a_signed_url_stays_within_the_budget(workdir: ConfigDir, deny: str, url: str) -> None:
     mounts = "".join(mount(f"m{number}", f"/s{number}") for number in range(50))
     site = GuardedSite(workdir, f"{SHOP}deny = '~{deny}'\n{mounts}")
 
     with WorkBudget():
-        assert site.request("/s7" + SIGNED).refusal is None
-        assert site.request(SIGNED).refusal is None
+        assert site.request("/s7" + url).refusal is None
+        assert site.request(url).refusal is None

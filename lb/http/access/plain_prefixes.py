@@ -18,6 +18,8 @@ from lb.http.routes.route_patterns import header_cookie_query_patterns, normalis
 from lb.model import Route
 
 _ONE_READING: Final = re.compile(r"(?:/[A-Za-z0-9_-]+)+")  # No backend reads such a prefix in another way.
+# The start of an expression, up to the part that a prefix cannot supply, as in `^/.*[.]sql$`.
+_ANY_START: Final = re.compile(r"(?:\(\?i\))?\^?(?:/?(?:\.[*+]|\(\.[*+]\)))?")
 
 
 class SitePaths:
@@ -44,7 +46,7 @@ def _starts_of(route: Route) -> list[str]:
     pattern = normalise_path_pattern(route.path) or "/"
     if pattern[0] != "~":
         return [fold_case(decode_path(pattern.removeprefix("="))).rstrip("/") + "/"]
-    anchored = "~^" + pattern[1:].removeprefix("(?i)").removeprefix("^").removeprefix(".*")
+    anchored = "~^" + _ANY_START.sub("", pattern[1:], count=1)
     return [common_start(each).lower() for each in expand_first_group(anchored)]
 
 

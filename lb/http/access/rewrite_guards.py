@@ -516,17 +516,16 @@ def target_roots(route: Route, *, on_disk: bool) -> list[str]:
 
 
 def _distinct_entrances(entrances: list[Entrance], route: Route) -> list[Entrance]:
-    """Leave out all but the first of the plain mounts of a root that add no check to those of `route`."""
+    """Leave out all but one of the plain mounts of a root that add no check to those of `route`."""
     found: list[Entrance] = []
-    seen: set[tuple[str, tuple[str, ...]]] = set()
+    chosen: dict[tuple[str, tuple[str, ...]], Entrance] = {}
     for each in entrances:
         mount = each.plain_mount
         if mount is None or missing_checks(mount, route):
             found.append(each)
-        elif (each.root, mount.hosts) not in seen:
-            seen.add((each.root, mount.hosts))
-            found.append(each)
-    return found
+        elif mount.name == route.name or (each.root, mount.hosts) not in chosen:
+            chosen[each.root, mount.hosts] = each  # Routing has done most of the work for the route's own.
+    return [*found, *chosen.values()]
 
 
 def _has_route(entrances: list[Entrance], route: Route | None) -> bool:

@@ -1,5 +1,8 @@
 """The parts of expressions and rewrites on which the guards rely."""
 
+import random
+from itertools import product
+
 import pytest
 
 from http_semantics.access.routes import (
@@ -9,7 +12,14 @@ from http_semantics.access.routes import (
     use,
 )
 from lb.http.regex import REGEX_MEMORY_MAX, Regex, RegexSet, compile_re2, overlap_work
-from lb.http.regex_syntax import EXCLUDED_CHARS_MAX, REGEX_REPEAT_MAX, TURKISH_I, required_text, translate
+from lb.http.regex_syntax import (
+    EXCLUDED_CHARS_MAX,
+    REGEX_REPEAT_MAX,
+    TURKISH_I,
+    required_text,
+    required_texts,
+    translate,
+)
 from lb.http.rewriting import path_rewrite_rules, rewritten_target
 from lb.model import PluginUse
 
@@ -67,6 +77,39 @@ def test_overlap_grows_with_the_count_and_the_partial_matches() -> None:
 )
 def test_the_text_that_every_match_contains(source: str, expected: str) -> None:
     assert required_text(source) == expected
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        (r"(?i)\.(SQL|bak)$", [".sql", ".bak"]),
+        (r"^/(?:a\|b|c[.])/", ["/a|b/", "/c./"]),
+        ("a(b|)c", ["abc", "ac"]),
+        ("a(bc|de)?f", ["a"]),
+        ("a(bc|de)(?i)*f", ["a"]),
+        ("a(b.|c)d", ["a"]),
+        ("a((b|c)d)?", ["a"]),
+        ("(a|b)c|d", ["", ""]),
+        ("ab", ["ab"]),
+    ],
+)
+def test_the_texts_of_which_every_match_contains_one(source: str, expected: list[str]) -> None:
+    assert required_texts(source) == expected
+
+
+def test_a_set_rules_out_no_match_of_generated_expressions() -> None:
+    rng = random.Random(0)
+    groups = ["(a|b)", "(ab|c|)", "(?:bc|a)", "(?i:a|", "(", ")", "(?i)"]
+    parts = [*groups, "a", "b", "ab", "|", "?", "*", "{2}", "."]
+    texts = ["".join(each) for size in range(5) for each in product("abc", repeat=size)]
+    for _ in range(2000):
+        source = "".join(rng.choices(parts, k=rng.randint(1, 5)))
+        try:
+            regex = Regex(source)
+        except ValueError:
+            continue
+        combined = RegexSet([source])
+        assert list(filter(combined.matching, texts)) == list(filter(regex.matches, texts)), source
 
 
 @pytest.mark.parametrize(
