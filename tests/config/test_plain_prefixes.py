@@ -32,6 +32,8 @@ DENIED = [
     "~(^|/)tmp/",
     "~[.]bak$|^/c/t",
     "/B/tmp/",
+    "/index.php/b/tmp/",
+    "~/index[.]php/c/",
     "=/c/tmp",
     "/api/",
     "/tmp/",

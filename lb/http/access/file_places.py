@@ -1,9 +1,8 @@
 """The URLs that one file has under the routes whose directories contain it."""
 
 from lb.http.files.static_paths import CODINGS, HTML_SUFFIX, INDEX, is_hidden
-from lb.http.rewriting import ANY_NAME
 from lb.http.routes.match import missing_checks
-from lb.http.routes.route_patterns import path_matches
+from lb.http.routes.route_patterns import loose_patterns, path_matches
 from lb.model import Route
 
 
@@ -48,22 +47,23 @@ def means_directory(route: Route, path: str, aliases: list[str]) -> bool:
 
 def is_page_behind_extension(route: Route, path: str, url: str) -> bool:
     """Whether a route such as `~[.]js$` reaches the file at `url` only because ".html" is added to `path`."""
-    directory, _, name = path.rpartition("/")
-    if url != path + HTML_SUFFIX or "." not in name:
+    if url != path + HTML_SUFFIX or "." not in path.rpartition("/")[2]:
         return False
     if not (route.path or "").startswith("~") or path_matches(route.path, url):
         return False
-    # The end of `v1.2` is no extension, unless the route takes any name that ends so.
-    ending = name.rpartition(".")[2]
-    return not ending.isdigit() or path_matches(route.path, f"{directory}{ANY_NAME}.{ending}")
+    # The end of `v1.2` is no extension if the route also requires the digit before it.
+    stem, _, ending = path.rpartition(".")
+    is_number = ending.isdigit() and stem[-1:].isdigit()
+    return not is_number or path_matches(route.path, f"{stem[:-1]}x.{ending}")
 
 
 def takes_index_for_directory(rule: Route, url: str) -> bool:
-    """Whether a rule such as `~^/[a-z]+/` matches the URL of an index file only if a slash is appended."""
-    names = (INDEX, INDEX.removesuffix(HTML_SUFFIX))
-    if not (rule.path or "").startswith("~") or url.rpartition("/")[2] not in names:
+    """Whether a rule for any directory, such as `~^/[a-z]+/`, matches an index file only as one of them."""
+    directory, _, name = url.rpartition("/")
+    if not (rule.path or "").startswith("~") or name not in (INDEX, INDEX.removesuffix(HTML_SUFFIX)):
         return False
-    return path_matches(rule.path, url + "/") and not path_matches(rule.path, url)
+    [pattern] = loose_patterns(rule.path)
+    return path_matches(pattern, f"{directory}/other/") and not path_matches(pattern, url)
 
 
 def serves_name(route: Route, name: str) -> bool:

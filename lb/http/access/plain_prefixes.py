@@ -14,7 +14,11 @@ from lb.http.paths import decode_path, fold_case
 from lb.http.rewriting import PathRewriteRule
 from lb.http.routes.match import missing_checks
 from lb.http.routes.pattern_prefixes import common_start, expand_first_group
-from lb.http.routes.route_patterns import header_cookie_query_patterns, normalise_path_pattern
+from lb.http.routes.route_patterns import (
+    front_controller_of,
+    header_cookie_query_patterns,
+    normalise_path_pattern,
+)
 from lb.model import Route
 
 _ONE_READING: Final = re.compile(r"(?:/[A-Za-z0-9_-]+)+")  # No backend reads such a prefix in another way.
@@ -52,6 +56,8 @@ def _starts_of(route: Route) -> list[str]:
 
 def _concerns(route: Route, start: str, prefix: str) -> bool:
     """Whether a route's verdict about a URL may depend on `prefix`, which ends with a slash."""
+    if front_controller_of(normalise_path_pattern(route.path) or "/"):
+        return True  # A rule for `/index.php/a/b` also covers `/a/b`.
     if (route.path or "").startswith("~"):
         tails = [prefix[position:] for position in range(len(prefix) - 1)]
         return any(each.startswith(start) or start.startswith(each) for each in tails)
