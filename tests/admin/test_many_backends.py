@@ -68,20 +68,27 @@ def test_waiting_includes_a_backend_that_has_been_removed(many: AdminHarness) ->
     meters = many.instance.meters
     meters.view[meters.gauge("lb_backend_requests_in_flight", upstream="big", backend="10.0.1.1:80")] = 2
 
-    poll = GroupPoller({"machine": "10.0.1.1"}, []).poll(AdminClient(many.address))
+    poll = GroupPoller({"machine": "10.0.1.1"}, [], 1).poll(AdminClient(many.address))
 
     assert [(each.backend, each.view["in_flight"]) for each in poll.uses if each.view.get("in_flight")] == [
         ("big 10.0.1.1:80", 2)
     ]
 
 
-def test_waiting_looks_for_removed_backends_until_every_member_has_responded() -> None:
-    responses = [{"backends": {}, "unreachable": ["b"]}, {"backends": {}, "unreachable": []}]
-    client = SimpleNamespace(get=lambda *_, **__: responses.pop(0))
-    poller = GroupPoller({"zone": "far"}, [])
+def test_waiting_looks_for_removed_backends_until_every_member_is_up_to_date() -> None:
+    responses = {
+        "/v1/confirmation": [{"behind": names} for names in ([], ["b"], [])],
+        "/v1/removed-backends": [
+            {"backends": {}, "moved": [], "unreachable": each} for each in (["b"], [], [])
+        ],
+    }
+    client = SimpleNamespace(get=lambda _, path, **__: responses[path].pop(0))
+    poller = GroupPoller({"zone": "far"}, [], 1)
 
-    assert [poller.poll(client).unreachable for _ in range(3)] == [["b"], [], []]
-    assert not responses
+    polls = [poller.poll(client) for _ in range(4)]
+
+    assert [[*each.unreachable, *each.behind] for each in polls] == [["b"], ["b"], [], []]
+    assert not any(responses.values())
 
 
 def test_a_drain_avoids_the_slow_steps_for_most_backends(

@@ -14,17 +14,18 @@ from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.auth.access import CALLER
 from lb.admin.auth.host_access import authorize_host_labels
 from lb.admin.controller_api import ControllerApi, run_in_thread
+from lb.admin.endpoints.last_requests import find_last_requests
 from lb.admin.endpoints.place_guards import check_drain
 from lb.admin.endpoints.place_selection import Selection, select_place
 from lb.admin.framework.declared_input import read_body
 from lb.admin.framework.middleware import JsonResponse, parse_seconds, query_flag, respond
 from lb.admin.framework.operation_decorator import Operation, Permission
-from lb.admin.peers.cluster_figures import ALL_INSTANCES, ClusterFigures
-from lb.admin.views import confirmation_dict, linearize_read, removed_backends_in_flight
+from lb.admin.peers.cluster_figures import ClusterFigures
+from lb.admin.views import confirmation_dict, linearize_read
 from lb.admin.writes import ROUTED_TIMEOUT_S, RegistryWriter, WriteHandlers, propose_command, raise_if_refused
 from lb.cluster.log.registry_store import RefusedError
 from lb.errors import AccordError
-from lb.ipc.snapshots.backend_endpoints import endpoints_of, needs_resolving
+from lb.ipc.snapshots.backend_endpoints import endpoints_of
 from lb.model import State
 from lb.registry.commands import Command, PatchUpstream, RefusalCode
 from lb.registry.describe import summarize_changes
@@ -33,7 +34,6 @@ from lb.registry.places import PLACES_LEVEL, SetPlace, count_unchanged_backends
 from lb.registry.state import Registry
 from lb.registry.state_machine import apply
 from lb.registry.values import BackendEntry
-from lb.telemetry.metrics import MetricsSnapshot
 
 ATTEMPTS_MAX: Final = 20  # Checks of one drain, if other changes keep coming first.
 TIMED_BACKENDS_MAX: Final = 1_000  # Below `PLACES_LEVEL`, each backend of a timed change takes one log entry.
@@ -71,17 +71,10 @@ class BackendGroupHandlers(WriteHandlers):
 
     @Operation("GET", "/v1/removed-backends", Permission.WRITE, params="machine zone")
     async def removed_backends(self, request: web.Request) -> JsonResponse[api.RemovedBackends]:
-        """List the removed backends that may still have requests on a machine or in a zone."""
+        """List the removed or moved backends that may still have requests on a machine or in a zone."""
         machine, zone = request.query.get("machine"), request.query.get("zone")
-        return respond(await self._find_removed(await select_place(self._instance, machine, zone)))
-
-    async def _find_removed(self, selection: Selection) -> api.RemovedBackends:
-        stats = await self._figures.stats(ALL_INSTANCES, fresh=True)
-        answers = dict.fromkeys(stats.members.received, True)
-        return {
-            "backends": await run_in_thread(lambda: _leaving(stats.figures.totals, selection)),
-            "unreachable": list(self._instance.cluster.member.unconfirmed(answers).unreachable),
-        }
+        selection = await select_place(self._instance, machine, zone)
+        return respond(await find_last_requests(self._instance, self._figures, selection))
 
     async def _change_until_checked(
         self, request: web.Request, body: api.GroupPatch
@@ -116,8 +109,8 @@ class BackendGroupHandlers(WriteHandlers):
         """Refuse a place without backends, which is usually a typo, unless a drain has requests to await."""
         notes = [*selection.warnings]
         if body["state"] == "draining":
-            removed = await self._find_removed(selection)
-            if removed["backends"]:
+            removed = await find_last_requests(self._instance, self._figures, selection)
+            if removed["backends"] or removed["moved"]:
                 return
             if names := ", ".join(removed["unreachable"]):
                 notes.append(f"these members did not respond, and may still have requests there: {names}")
@@ -217,17 +210,6 @@ def _selected_backends(
         for backend in filter(None, map(stored.get, keys)):
             endpoints = endpoints_of(backend.address, selection.resolved)
             yield name, backend, list(selection.index.of_endpoints(backend.address, endpoints))
-
-
-def _leaving(reading: MetricsSnapshot, selection: Selection) -> dict[str, list[str]]:
-    """Return, by upstream, the removed backends whose last requests may run in the selected place."""
-    leaving: dict[str, list[str]] = {}
-    for name, entry in selection.registry.upstreams.items():
-        for key in (each["address"] for each in removed_backends_in_flight(reading, name, entry)):
-            # Only its key remains of a removed backend, and a name does not show where that was.
-            if ":" not in key or needs_resolving(key) or selection.index.of_address(key):
-                leaving.setdefault(name, []).append(key)
-    return leaving
 
 
 def _describe(registry: Registry, selection: Selection) -> tuple[list[api.GroupBackend], list[str]]:

@@ -86,7 +86,7 @@ def drain_group(group: Group, *, dry_run: bool) -> None:
         finish_write(data, partial(_print_backends, data), summary)
         return
     print_result(data, partial(_print_backends, data), summary)
-    poller = GroupPoller({group.kind: group.name}, data["backends"])
+    poller = GroupPoller({group.kind: group.name}, data["backends"], data["revision"])
     wait_drained(str(group), data["revision"], poller.poll)
 
 

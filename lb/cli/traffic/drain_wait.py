@@ -28,10 +28,11 @@ class Use(NamedTuple):
 
 
 class Poll(NamedTuple):
-    """The members' views of the drained backends, and the members that may be serving without a view."""
+    """The members' views of the drained backends, and the members whose state the views do not show."""
 
     uses: Sequence[Use]
     unreachable: Sequence[str]
+    behind: Sequence[str] = ()
 
 
 def poll_backend(instance: AdminClient, upstream: str, address: str) -> Poll:
@@ -45,8 +46,9 @@ def poll_backend(instance: AdminClient, upstream: str, address: str) -> Poll:
 class GroupPoller:
     """Polls the backends of a machine or a zone, including removed ones that still have requests."""
 
-    def __init__(self, place: Mapping[str, str], backends: Sequence[api.GroupBackend]) -> None:
+    def __init__(self, place: Mapping[str, str], backends: Sequence[api.GroupBackend], revision: int) -> None:
         self._place = place
+        self._revision = revision
         self._knows_removed = False
         self._keys: dict[str, dict[str, None]] = {}  # By upstream, in order.
         for each in backends:
@@ -54,24 +56,35 @@ class GroupPoller:
 
     def poll(self, instance: AdminClient) -> Poll:
         """Ask every member about the backends."""
-        # The search reads the figures of all backends, so it ends once every member has taken part.
-        silent = [] if self._knows_removed else self._add_removed(instance)
-        self._knows_removed = not silent
-        polls = [poll for name, keys in self._keys.items() for poll in _poll_some(instance, name, list(keys))]
-        unreachable = {*silent, *(member for poll in polls for member in poll.unreachable)}
-        return Poll([use for poll in polls for use in poll.uses], sorted(unreachable))
+        search = Poll([], []) if self._knows_removed else self._find_removed(instance)
+        # The search reads the figures of all backends, so it ends once it has nothing more to tell.
+        self._knows_removed = not (search.uses or search.unreachable or search.behind)
+        polls = [search]
+        for name, keys in self._keys.items():
+            polls += _poll_some(instance, name, list(keys))
+        unreachable = {member for poll in polls for member in poll.unreachable}
+        return Poll([use for poll in polls for use in poll.uses], sorted(unreachable), search.behind)
 
-    def _add_removed(self, instance: AdminClient) -> list[str]:
-        """Add the removed backends that have requests. Return the members that did not respond."""
+    def _find_removed(self, instance: AdminClient) -> Poll:
+        """Add the removed backends that have requests, and return the requests of those that have moved."""
+        # A member that lags may not know yet that a backend has moved.
+        query = {"revision": self._revision, "wait": "0s"}
+        applied = instance.get(api.RevisionConfirmation, "/v1/confirmation", **query)
         try:
             data = instance.get(api.RemovedBackends, "/v1/removed-backends", **self._place)
         except ApiProblemError as error:
             if error.code != "not-found":
                 raise
-            return []  # An operator may drain a machine before its instance is upgraded.
+            # An operator may drain a machine before its instance is upgraded.
+            echo_err("warning: this instance's version cannot report the requests of removed backends")
+            return Poll([], [])
         for name, keys in data["backends"].items():
             self._keys.setdefault(name, {}).update(dict.fromkeys(keys))
-        return data["unreachable"]
+        uses = [
+            _use_of_removed(each["upstream"], f"{each['backend']} at {each['address']}", each["in_flight"])
+            for each in data["moved"]
+        ]
+        return Poll(uses, data["unreachable"], applied.get("behind", ()))
 
 
 def _poll_some(instance: AdminClient, upstream: str, keys: Sequence[str]) -> list[Poll]:
@@ -104,8 +117,7 @@ def _poll_all(instance: AdminClient, upstream: str, keys: Sequence[str]) -> Poll
                 view: api.BackendView = {**seen["backends"].get(key, {}), "revision": seen["revision"]}
                 uses.append(_use(upstream, key, member, view))
         if key in leaving:  # It was removed, before the wait or during it.
-            view = {"in_flight": leaving[key]}
-            uses.append(Use(upstream, f"{upstream} {key}", "the instances", view, is_removed=True))
+            uses.append(_use_of_removed(upstream, key, leaving[key]))
     return Poll(uses, data["unreachable"])
 
 
@@ -113,6 +125,10 @@ def _use(upstream: str, key: str, member: str, view: api.BackendView) -> Use:
     if "draining" in view:  # Its other endpoints stay in service.
         view = {**view, "in_flight": view["draining"]}
     return Use(upstream, f"{upstream} {key}", member, view)
+
+
+def _use_of_removed(upstream: str, backend: str, in_flight: int) -> Use:
+    return Use(upstream, f"{upstream} {backend}", "the instances", {"in_flight": in_flight}, is_removed=True)
 
 
 def wait_drained(subject: str, revision: int, poll: Callable[[AdminClient], Poll]) -> None:
@@ -129,8 +145,8 @@ def wait_drained(subject: str, revision: int, poll: Callable[[AdminClient], Poll
     def is_drained(instance: AdminClient) -> bool:
         nonlocal idle_since, shown, uses, unconfirmed
         idle_before, idle_since = idle_since, inf  # A failed poll interrupts the idle time.
-        uses, unreachable = poll(instance)
-        behind = (each.member for each in uses if each.view.get("revision", revision) < revision)
+        uses, unreachable, behind = poll(instance)
+        behind = [*behind, *(each.member for each in uses if each.view.get("revision", revision) < revision)]
         unconfirmed = {"behind": list(dict.fromkeys(behind)), "unreachable": list(unreachable)}
         remaining = {(each.backend, each.member): text for each in uses if (text := _remaining(each.view))}
         for each in uses:

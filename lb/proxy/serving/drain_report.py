@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterable
 
-from lb.ipc.worker_messages import DrainingEndpoint
+from lb.ipc.worker_messages import DrainingEndpoint, FormerEndpoint
 from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.exchanges.tunnel import WEBSOCKET
@@ -27,6 +27,16 @@ def report_draining(
         if exchange.is_tunnel and exchange.upgrade == WEBSOCKET
     )
     return [_describe(live, websockets[live], now) for live in busy]
+
+
+def report_former_endpoints(upstreams: Iterable[LiveUpstream]) -> list[FormerEndpoint]:
+    """Describe the endpoints that have left their upstream, and that have requests in flight."""
+    return [
+        {"upstream": each.name, "key": live.key, "address": live.address, "in_flight": live.active_requests}
+        for each in upstreams
+        for live in each.former_endpoints()
+        if live.active_requests
+    ]
 
 
 def _describe(live: LiveEndpoint, websockets: int, now: float) -> DrainingEndpoint:

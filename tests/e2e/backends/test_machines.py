@@ -127,10 +127,28 @@ def test_waiting_finds_the_removed_backend_of_another_member(group: MakeGroup) -
         until(lambda: first.admin(path).json()["backends"] == {"web": [slow.address]}, "the request counts")
 
         with suspended(late.controller()):
-            assert first.admin(path).json() == {"backends": {}, "unreachable": ["c"]}
+            assert first.admin(path).json() == {"backends": {}, "moved": [], "unreachable": ["c"]}
         early = lb(first, "backend", "drain", "--machine", "127.0.0.2", "--wait", "3s")
         slow.hold.set()
         done = lb(first, "backend", "drain", "--machine", "127.0.0.2", "--wait", "30s")
 
         assert (held.result().status, done.status, early.status) == (200, 0, ExitCode.UNCONFIRMED)
         assert f"1 request to web {slow.address}" in early.err
+
+
+def test_waiting_includes_the_earlier_address_of_a_named_backend(group: MakeGroup) -> None:
+    with closing(Backend("slow", "127.0.0.2")) as slow, ThreadPoolExecutor() as pool:
+        first, second = group(config(web=[]), "ab").start()
+        add = ("backend", "add", "web", "--name", "n", "--wait", "30s")
+        assert lb(first, *add, slow.address).status == 0
+        held = pool.submit(second.ask, "/hold")
+        assert slow.holding.wait(WAIT_TIMEOUT_S)
+        assert lb(first, "backend", "remove", "web", "n", "--force").status == 0
+        assert lb(first, *add, "127.0.0.1:1").status == 0
+
+        early = lb(first, "backend", "drain", "--machine", "127.0.0.2", "--wait", "3s")
+        slow.hold.set()
+        done = lb(first, "backend", "drain", "--machine", "127.0.0.2", "--wait", "30s")
+
+        assert (held.result().status, done.status, early.status) == (200, 0, ExitCode.UNCONFIRMED)
+        assert f"1 request to web n at {slow.address}" in early.err
