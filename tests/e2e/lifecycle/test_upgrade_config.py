@@ -12,9 +12,10 @@ from harness.daemons.other_version import CONFIG, NEW_SETTING, make_other_versio
 from harness.daemons.programs import lb
 
 FAILS_IN_WORKERS = """
-def start(self):
+def start(self, start=IpFilter.start):
     if type(self.ctx).__name__ == "WorkerContext":
         raise RuntimeError("planted")
+    start(self)
 IpFilter.start = start
 """
 UPSTREAM = """

@@ -205,6 +205,7 @@ def switch_and_deploy(call: GeneratedClient) -> None:
     until(lambda: "receives connections" in call.instance.log(), "a primary")
     call("post_upstreams_upstream_reset", "db")
     assert call("patch_backends", body={"machine": "127.0.0.1", "state": "active"}).backends
+    assert call("get_removed_backends", machine="127.0.0.1").unreachable == []
     call("put_upstreams_upstream_primary", "db", body={"backend": primary})
     with closing(Backend("next")) as backend:
         body = {"addresses": [backend.address], "step_time": "1s"}
