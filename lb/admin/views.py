@@ -1,7 +1,7 @@
 """The lookups and JSON representations that several endpoints share."""
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict
 from typing import Final, cast
 
@@ -75,6 +75,11 @@ def confirmation_dict(instance: ControllerApi, answers: Mapping[str, bool] | Non
     if answers is None and not (found.behind or found.unreachable):
         return {}
     return {"behind": list(found.behind), "unreachable": list(found.unreachable)}
+
+
+def unreachable_members(instance: ControllerApi, responded: Iterable[str]) -> list[str]:
+    """Return the members that have not responded to a call, but may be serving."""
+    return list(instance.cluster.member.unconfirmed(dict.fromkeys(responded, True)).unreachable)
 
 
 def upstream_names(instance: ControllerApi) -> list[str]:

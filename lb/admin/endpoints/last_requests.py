@@ -9,7 +9,7 @@ from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.endpoints.place_selection import Selection
 from lb.admin.peers.cluster_figures import ALL_INSTANCES, ClusterFigures
 from lb.admin.peers.peer_calls import former_endpoints_of_members
-from lb.admin.views import removed_backends_in_flight
+from lb.admin.views import removed_backends_in_flight, unreachable_members
 from lb.ipc.snapshots.backend_endpoints import needs_resolving
 from lb.ipc.worker_messages import FormerEndpoint
 from lb.telemetry.metrics import MetricsSnapshot
@@ -23,11 +23,10 @@ async def find_last_requests(
     stats, former = await asyncio.gather(
         figures.stats(ALL_INSTANCES, fresh=True), former_endpoints_of_members(instance)
     )
-    answers = dict.fromkeys(stats.members.received, True)
     return {
         "backends": await run_in_thread(lambda: _removed(stats.figures.totals, selection)),
         "moved": _moved(former, selection),
-        "unreachable": list(instance.cluster.member.unconfirmed(answers).unreachable),
+        "unreachable": unreachable_members(instance, stats.members.received),
     }
 
 

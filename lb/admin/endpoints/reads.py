@@ -38,6 +38,7 @@ from lb.admin.views import (
     recent_deploys,
     require_backend_key,
     require_upstream,
+    unreachable_members,
     upstream_dict,
     upstream_entry,
     upstream_names,
@@ -144,7 +145,7 @@ class ReadHandlers:
             data["coverage"] = stats.coverage()
         if views is not None:
             data["members"] = _views_for_upstream(views, name)
-            data["unreachable"] = self._members_without_view(views)
+            data["unreachable"] = unreachable_members(instance, views.received)
         return self._respond_with_etag(data, data["revision"])
 
     @Operation("GET", BACKEND, Permission.READ, params=f"{READ_PARAMS} instance")
@@ -167,7 +168,7 @@ class ReadHandlers:
         key, data = await self._figures.with_upstream_stats(request, name, describe)
         if views is not None:
             data["members"] = _views_for_backend(views, name, key)
-            data["unreachable"] = self._members_without_view(views)
+            data["unreachable"] = unreachable_members(instance, views.received)
         return self._respond_with_etag(data, data["revision"])
 
     @Operation("GET", "/v1/config", Permission.READ, params="baseline")
@@ -252,11 +253,6 @@ class ReadHandlers:
         if not wants_cluster_view(request):
             return None
         return await backend_statuses_by_member(self._instance, GetBackendViews(upstream, keys))
-
-    def _members_without_view(self, views: Views) -> list[str]:
-        """Return the members that have not responded, but may be serving."""
-        answers = dict.fromkeys(views.received, True)
-        return list(self._instance.cluster.member.unconfirmed(answers).unreachable)
 
     def _respond_with_etag[T](self, data: T, revision: int) -> JsonResponse[T]:
         text = orjson.dumps(data).decode()
