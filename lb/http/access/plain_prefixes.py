@@ -31,10 +31,14 @@ class SitePaths:
 
     def __init__(self, routes: Sequence[Route]) -> None:
         self._starts = [(each, start) for each in routes for start in _starts_of(each)]
+        # A rule for `/index.php/a/b` also covers `/a/b`, so it may apply below any prefix.
+        self._has_front_controller = any(
+            front_controller_of(normalise_path_pattern(each.path) or "/") for each in routes
+        )
 
     def is_plain_mount(self, route: Route, rules: Sequence[PathRewriteRule]) -> bool:
         """Whether a route takes a whole prefix and only strips it, and no other route concerns the prefix."""
-        if len(rules) != 1 or rules[0].add or rules[0].pattern is not None:
+        if self._has_front_controller or len(rules) != 1 or rules[0].add or rules[0].pattern is not None:
             return False
         prefix = rules[0].strip
         if normalise_path_pattern(route.path) != prefix or _ONE_READING.fullmatch(prefix) is None:
@@ -55,9 +59,7 @@ def _starts_of(route: Route) -> list[str]:
 
 
 def _concerns(route: Route, start: str, prefix: str) -> bool:
-    """Whether a route's verdict about a URL may depend on `prefix`, which ends with a slash."""
-    if front_controller_of(normalise_path_pattern(route.path) or "/"):
-        return True  # A rule for `/index.php/a/b` also covers `/a/b`.
+    """Whether a route's effect on a URL may depend on `prefix`, which ends with a slash."""
     if (route.path or "").startswith("~"):
         tails = [prefix[position:] for position in range(len(prefix) - 1)]
         return any(each.startswith(start) or start.startswith(each) for each in tails)
