@@ -118,8 +118,8 @@ class _Check:
         in_use = frozenset(dict(before.shares)), frozenset(dict(after.shares))
         # An upstream with 0% counts too, because a later `lb split set` would not be checked.
         named = (before.upstreams, after.upstreams), (before.auth_upstreams, after.auth_upstreams)
-        reached = [(self._old.with_tiers(old), self._new.with_tiers(new)) for old, new in named]
-        pairs = dict.fromkeys([*named, *reached])
+        reached = self._old.with_tiers(before.upstreams), self._new.with_tiers(after.upstreams)
+        pairs = dict.fromkeys([*named, reached])
         for previous, targets in (in_use, *pairs):
             yield from self._revivals(comparison, previous, targets)
         for previous, targets in pairs:

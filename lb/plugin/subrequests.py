@@ -2,7 +2,8 @@
 Requests that a plugin sends to an upstream of the config, instead of to a URL.
 
 The worker treats them like any other request to that upstream, so load balancing, health checks,
-retries, limits and TLS settings all apply. They have no body, and do not appear in the access log.
+retries, limits and TLS settings all apply. They never follow the upstream's `failover`, have no body,
+and do not appear in the access log.
 """
 
 # Compiled: it runs for plugins' requests.

@@ -15,13 +15,13 @@ from lb.model import TCP
 def unused_upstream_warnings(config: Config, in_splits: Iterable[str]) -> list[ConfigFinding]:
     """Warn about the upstreams that neither the config nor a runtime split uses."""
     used = {target for route in config.route.values() for target in route.upstream_names()}
-    used.update(config.auth_upstreams(), in_splits)
+    used.update(in_splits)
     for listener in config.listener.values():
         if listener.upstream is not None:
             used.add(listener.upstream)
         elif not config.route:
             return []
-    used.update(config.with_tiers(used))
+    used.update(config.with_tiers(used), config.auth_upstreams())
     unused = [(("upstream", name), f"upstream.{name}") for name in config.upstream if name not in used]
     return list(_warn_for_each(unused, "is not used by any listener or route"))
 

@@ -12,6 +12,7 @@ from lb.http1.framing import BodyReader, BytesLike, as_bytes
 from lb.http1.parser import with_headers
 from lb.model import Listener
 from lb.plugin.subrequests import Call, ResultCallback, Subrequest, SubrequestResult
+from lb.proxy.backends.attempts import Attempts
 from lb.proxy.clients.null_client import BackgroundClient
 from lb.proxy.exchanges.balancer_keys import balancer_key
 from lb.proxy.exchanges.exchange import BackgroundExchange
@@ -39,7 +40,8 @@ def start_subrequest(
     head, now = _head_of(request), monotonic()
     client = BackgroundClient(_listener_named(request.listener), {})
     context = config.route_context(request.listener, None, request.upstream)
-    exchange = BackgroundExchange(worker, context, upstream, client, request.client, head, now)
+    exchange = _SubrequestExchange(worker, context, upstream, client, request.client, head, now)
+    exchange.stay_in_upstream()
     exchange.claimed, exchange.request_id = (), request.request_id.encode()
     collector = _ResponseCollector(exchange, client, request.body_max, on_result)
     exchange.set_filters(collector)
@@ -70,6 +72,16 @@ def _fixed_head(method: str, target: str, host: str, via: str) -> RequestHead:
     length = "Content-Length: 0\r\n" if method in ("POST", "PUT", "PATCH") else ""
     raw = f"{method} {target} HTTP/1.1\r\nHost: {host}\r\nVia: {via}\r\n{length}\r\n".encode("latin-1")
     return parse_request(raw, None, len(raw), _FIXED_FIELDS_MAX)
+
+
+class _SubrequestExchange(BackgroundExchange):
+    """The exchange of a plugin's request."""
+
+    __slots__ = ()
+
+    def stay_in_upstream(self) -> None:
+        """Ignore `failover`. The response decides about access, and a sorry page would admit everyone."""
+        self._attempts = Attempts(self.started)
 
 
 class _ResponseCollector(ResponseFilter):
