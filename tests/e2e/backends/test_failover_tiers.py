@@ -132,3 +132,27 @@ def test_a_script_runs_on_the_standby_pool_with_its_body(daemon: Make, tmp_path:
         text = f'{SITE}{first}[upstream.standby]\nbackends = "{pool.address}"\nprotocol = "fastcgi"\n'
         one = daemon(text, workers=1).start()
         assert one.ask("/index.php", "POST", body="data").text == 'got "data"'
+
+
+def test_a_rollout_makes_two_pools_each_others_standby(
+    pools: tuple[list[Backend], list[Backend]], group: MakeGroup
+) -> None:
+    main, standby = pools
+    route = '[site.shop.route.other]\npath = "/other/"\nupstream = "standby"\n'
+    text = config(main, standby).replace("{port}", "${PORT}")
+    cluster = group(text + route, names="ab", token="0f" * 32)
+    for each in cluster:
+        each.environ = {"PORT": str(each.port)}
+    member = cluster.start().followers()[0]
+    body = {"config": f'{text}failover = "shop"\n{route}', "name": "new.toml"}
+    rollout = member.admin("/v1/rollouts", "POST", body=body)
+    assert rollout.status == 201, rollout.text
+
+    for down, up in ((standby, main), (main, standby)):
+        for each in (*main, *standby):
+            each.healthy = each not in down
+        expected = [up[0].name] * 2
+        cluster.wait_on_all(
+            lambda each, expected=expected: [each.ask(path).text for path in ("/", "/other/")] == expected,
+            f"responses from {up[0].name} on both routes",
+        )
