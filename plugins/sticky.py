@@ -18,7 +18,7 @@ from itertools import islice
 from math import ceil
 from typing import Final, Literal
 
-from lb.builtin.sticky.hooks import SEPARATOR, Affinity, AffinityHooks
+from lb.builtin.sticky.hooks import TOKEN_BYTES, Affinity, AffinityHooks
 from lb.http.caching.private_responses import mark_private
 from lb.plugin import (
     Duration,
@@ -35,7 +35,6 @@ from lb.plugin import (
 from lb.plugin.setting_checks import check_readable_header, check_writable_header
 from lb.traits import PluginTraits
 
-TOKEN_BYTES: Final = 18
 TOKEN_CACHE_SIZE: Final = 65_536  # There is one token per endpoint and secret.
 SECRET_MIN: Final = 16
 _NAME: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
@@ -109,30 +108,21 @@ class Sticky(Plugin["Sticky.Config"]):
         """Break the reference cycles."""
         del self.on_request, self.on_response
 
-    def tag_session(self, req: Request, res: Response, session: str) -> None:
-        """Append the affinity token to the session ID in a response."""
-        header = self.config.header
-        is_echo = req.keeps_affinity and session == req.headers.get(header)
-        token = self._make_token(0, req.upstream, req.preferred if is_echo else res.endpoint)
-        res.headers.set(header, f"{session}{SEPARATOR}{token}")
+    def token_for(self, req: Request, endpoint: str) -> str:
+        """Return the token that is now issued for an endpoint."""
+        return self._make_token(0, req.upstream, endpoint)
 
-    def set_cookie(self, req: Request, res: Response) -> None:
-        """Give the client a cookie for the endpoint that has responded."""
-        token = self._make_token(0, req.upstream, res.endpoint)
-        res.headers.append("Set-Cookie", f"{self.config.cookie}={token}{self._attributes[req.scheme]}")
+    def set_cookie(self, req: Request, res: Response, value: str) -> None:
+        """Give the client a cookie with the tokens in `value`."""
+        res.headers.append("Set-Cookie", f"{self.config.cookie}={value}{self._attributes[req.scheme]}")
         mark_private(res.headers)  # A shared cache would give the cookie to all clients.
 
-    def reindex_and_find_token(self, req: Request, token: str) -> Affinity | None:
-        """
-        Look up an unknown token, after recomputing all tokens if the endpoints have changed.
-
-        Return whether `token` is the one that would be issued now, and its endpoint. Return None if
-        the token is still unknown.
-        """
+    def reindex(self, req: Request) -> None:
+        """Recompute all tokens of a request's upstream, if its endpoints have changed."""
         endpoints = req.endpoints
         identity = hash((req.upstream, endpoints))
         if identity in self._indexed:
-            return None  # Forged cookies must be cheap to reject.
+            return  # Forged cookies must be cheap to reject.
         if len(self._by_token) + len(self._indexed) + len(endpoints) * len(self._keys) > TOKEN_CACHE_SIZE:
             self._by_token.clear()
             self._indexed.clear()
@@ -141,7 +131,6 @@ class Sticky(Plugin["Sticky.Config"]):
             for key_index in range(len(self._keys)):
                 found = key_index == 0, endpoint
                 self._by_token[req.upstream, self._make_token(key_index, req.upstream, endpoint)] = found
-        return self._by_token.get((req.upstream, token))
 
     def _make_token(self, key_index: int, upstream: str, key: str) -> str:
         known = self._tokens.get((key_index, upstream, key))
