@@ -191,6 +191,6 @@ def test_forged_cookies_for_alternating_host_names_cause_no_further_work() -> No
 
     with patch.object(made, "_make_token", return_value="token") as make_token:
         for backends in tenants * 10:
-            call(made, "GET /\nCookie: lb_sticky=forged", backends=backends)
+            call(made, f"GET /\nCookie: lb_sticky={'A' * 24}", backends=backends)
 
     assert make_token.call_count == 2 * 100 + 20  # Each response also sets a cookie.

@@ -62,7 +62,9 @@ def tiers() -> Iterator[Chain]:
 
 @pytest.mark.parametrize("kind", [Client, SessionClient])
 @pytest.mark.parametrize("ejection", [None, Ejection(0.0, 1e12, 1, "connect", 0)], ids=["down", "ejected"])
-def test_clients_return_through_every_level(tiers: Chain, kind: type[Client], ejection: Ejection | None) -> None:
+def test_clients_return_through_every_level(
+    tiers: Chain, kind: type[Client], ejection: Ejection | None
+) -> None:
     clients = [kind(tiers) for _ in range(VISITS)]
     outages = ["", REGULAR, REGULAR + BACKUPS, REGULAR + BACKUPS + SECOND]
     seen = {}

@@ -15,7 +15,7 @@ LOOP = (
 
 
 def start_loop(stack: ExitStack, status: bytes) -> tuple[Proxy, list[str]]:
-    """Return a worker with two pools that respond with `status`, and the list of the pools that were asked."""
+    """Return a worker with two pools that respond with `status`, and the pools that get requests."""
     asked: list[str] = []
 
     def endpoint_of(name: str) -> Endpoint:
