@@ -12,7 +12,7 @@ from lb.admin import api_types as api
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.controller_api import ControllerApi
 from lb.admin.framework.middleware import query_flag
-from lb.admin.stats.backend_status import DRAINED, BackendStatus, StatusReader, primary_dict
+from lb.admin.stats.backend_status import DRAINED, BackendStatus, StatusReader, primary_dict, standby_dict
 from lb.admin.stats.recent_stats import TrafficStats
 from lb.admin.stats.served_backends import served_entry
 from lb.cluster.log.status import ClusterStatus
@@ -277,6 +277,7 @@ def upstream_dict(
         "own_backends": name in instance.snapshot.host_rules.divided,
         "panic": stats.own_reading.total("lb_upstream_panic", upstream=name) > 0,
         "primary": primary_dict(instance, name),
+        "served_by": standby_dict(instance, name),
         "backends": backends,
         "leaving": list(removed_backends_in_flight(stats.figures.totals, name, entry)),
         "zones": stats.zone_traffic(instance, name),

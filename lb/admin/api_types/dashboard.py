@@ -11,6 +11,7 @@ from lb.admin.api_types.registry import (
     Coverage,
     DeploySummary,
     Revision,
+    Standby,
     UnixTime,
     UpstreamSummary,
 )
@@ -73,12 +74,14 @@ class RouteRow(StatusRates, Percentiles):
 
     `to` lists the upstreams that receive its requests now, and `match` describes its conditions.
     `in_maintenance` is true if the maintenance mode of its `site` applies to it now.
+    `served_by` has the standby of each upstream in `to` that is now served by one.
     """
 
     name: str
     site: str | None
     in_maintenance: bool
     to: list[str]
+    served_by: NotRequired[dict[str, Standby]]
     match: list[str]
     plugins: list[str]
     split: ActiveSplit | None
@@ -166,7 +169,8 @@ class SiteRow(StatusRates, Percentiles):
     A site and the traffic of all its routes. `usable` and `total` count the backends of its `upstreams`.
 
     `runtime_hosts` has the patterns of the names that can be added, and `uncovered` the hosts that lack a
-    certificate. `handler` describes the site's own files or fixed response, if it has any.
+    certificate. `handler` describes the site's own files or fixed response, if it has any. `served_by` is as
+    for a route.
     """
 
     name: str
@@ -181,6 +185,7 @@ class SiteRow(StatusRates, Percentiles):
     protection: list[str]
     handler: str
     upstreams: list[str]
+    served_by: NotRequired[dict[str, Standby]]
     usable: int
     total: int
     in_maintenance: bool

@@ -54,6 +54,7 @@ class Routing(TypedDict, total=False):
     If no backend is usable and requests wait for one, `wait_s` is the longest wait. Otherwise it is 0.
     If `own_backends` is true, `candidates` and `panic` concern only the backends of the request's host.
     If the request fails over, the state is that of the upstream `failover`, which follows `skipped_tiers`.
+    If backups serve it, `backups_reason` says why no regular backend is usable.
     """
 
     reason: str
@@ -61,6 +62,7 @@ class Routing(TypedDict, total=False):
     own_backends: bool
     failover: str
     skipped_tiers: list[SkippedTier]
+    backups_reason: str
     candidates: list[Candidate]
     balance: str
     protocol: str

@@ -30,7 +30,7 @@ from lb.admin.framework.middleware import (
 )
 from lb.admin.framework.operation_decorator import Operation, Permission
 from lb.admin.peers.cluster_figures import ClusterFigures
-from lb.admin.stats.backend_status import BackendStatus, StatusReader, primary_dict
+from lb.admin.stats.backend_status import BackendStatus, StatusReader, primary_dict, standby_dict
 from lb.admin.stats.figures import Figures
 from lb.admin.stats.recent_stats import PROBLEMS_MAX, TrafficStats
 from lb.admin.stats.traffic_rates import STATUS_CLASSES, rates_by_status_class, traffic_rates
@@ -340,6 +340,7 @@ class _UpstreamRowBuilder:
             "own_backends": name in self._instance.snapshot.host_rules.divided,
             "panic": self._stats.own_reading.total("lb_upstream_panic", upstream=name) > 0,
             "primary": primary_dict(self._instance, name),
+            "served_by": standby_dict(self._instance, name),
             "zones": self._stats.zone_traffic(self._instance, name),
             "usable": sum(each.usable for each in state.values()),
             "total": sum(not each.replaced for each in state.values()),

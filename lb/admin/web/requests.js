@@ -165,6 +165,7 @@ function show(title, explanation) {
     reason: explanation.reason || null,
     upstream: explanation.upstream,
     failover: explanation.upstream && explanation.failover,
+    "served by backups": explanation.upstream && explanation.backups_reason,
     ...Object.fromEntries((explanation.tries ?? []).map((tried, i) =>
       [`attempt ${i + 1}`, `${tried.backend}${tried.endpoint ? ` at ${tried.endpoint}` : ""}: ${attemptOutcome(tried.outcome)} after ${millis(tried.duration_ms)}`])),
     "backend error": explanation.backend_error,

@@ -10,7 +10,7 @@ import {
 } from "./page.js";
 import { ask } from "./session.js";
 import { FAILING, shareOf } from "./traffic.js";
-import { panelsIn } from "./upstreams.js";
+import { panelsIn, standbyOf, withStandby } from "./upstreams.js";
 
 const ROWS = 25; // Few enough to leave the sections below within reach.
 const SUMMARY_ROWS = 10;
@@ -129,10 +129,11 @@ function siteCertificate({ certificates: own, uncovered, tls }) {
   return [...validity(first), detail.filter(Boolean).join(" · ")];
 }
 
-function siteBackends({ upstreams, usable, total, handler }) {
+function siteBackends({ upstreams, served_by: servedBy, usable, total, handler }) {
   if (!upstreams.length) return [handler.startsWith("files") ? "static files" : handler, "faint", ""];
   const tone = usable ? (usable === total ? "good" : "warn") : outageOf(upstreams)[0];
-  return [`${count(usable)} of ${count(total)} usable`, toneWith(worstAlarm({ upstream: upstreams }), tone), abridge(upstreams)];
+  const pools = upstreams.map((name) => withStandby(name, servedBy));
+  return [`${count(usable)} of ${count(total)} usable`, toneWith(worstAlarm({ upstream: upstreams }), tone), abridge(pools)];
 }
 
 function describeRoute({ name, site, match }) {
@@ -141,9 +142,14 @@ function describeRoute({ name, site, match }) {
   return [{ _deny: "deny", _redirect: "redirect_from" }[own] ?? own, match.join(", ")];
 }
 
-function destinations({ handler, to, split, in_maintenance: inMaintenance }) {
+function destinations({ handler, to, served_by: servedBy, split, in_maintenance: inMaintenance }) {
   if (inMaintenance) return ["maintenance mode (503)"];
-  return [handler, ...to.map((name) => `upstream ${name}${split ? ` (${split.shares[name]})` : ""}`)].filter(Boolean);
+  const poolOf = (name) => {
+    const standby = standbyOf(name, servedBy);
+    if (!standby) return `upstream ${name}`;
+    return standby.upstream === name ? standby.pool : `${standby.pool} in place of ${name}`;
+  };
+  return [handler, ...to.map((name) => `${poolOf(name)}${split ? ` (${split.shares[name]})` : ""}`)].filter(Boolean);
 }
 
 function cacheHits(route) {

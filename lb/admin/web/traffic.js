@@ -9,7 +9,7 @@ import {
 } from "./page.js";
 import { ask } from "./session.js";
 import { splitRoute } from "./splits.js";
-import { isInOrder, toneOf } from "./upstreams.js";
+import { isInOrder, toneOf, withStandby } from "./upstreams.js";
 
 const HISTORY_EVERY_MS = 10000;
 const MARKS = 50;
@@ -69,10 +69,10 @@ const listeners = new Table("Listeners", [
   { title: "Over limit", number: true, show: (each) => trafficCount(each.limited) },
 ], (each) => each.name, "No listener in the config.");
 
-function destinationOf({ name, to, split, in_maintenance: inMaintenance }) {
+function destinationOf({ name, to, served_by: servedBy, split, in_maintenance: inMaintenance }) {
   if (inMaintenance) return "in maintenance mode (503)";
-  if (!split) return to.length ? `to ${to.join(", ")}` : name ? "served by Accord" : "not found";
-  const shares = Object.entries(split.shares).map(([upstream, share]) => `${upstream} ${share}`);
+  if (!split) return to.length ? `to ${to.map((each) => withStandby(each, servedBy)).join(", ")}` : name ? "served by Accord" : "not found";
+  const shares = Object.entries(split.shares).map(([upstream, share]) => `${withStandby(upstream, servedBy)} ${share}`);
   return `to ${shares.join(", ")} (split by ${split.by}${split.source === "api" ? ", set at runtime" : ""})`;
 }
 

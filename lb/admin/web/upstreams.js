@@ -70,6 +70,7 @@ function makePanel(name) {
   const facts = make("span", "faint");
   const usable = make("span", "badge");
   const alarm = make("strong", "bad");
+  const standby = make("strong", "warn");
   const leaving = make("span", "warn");
   const title = make("a", "", name);
   title.href = `#upstreams/${encodeURIComponent(name)}`;
@@ -78,7 +79,7 @@ function makePanel(name) {
     "No backends. Add one here or in the config file.");
   const header = make("header", "", make("h3", "", title));
   const showAlarm = alarmBadge(header);
-  header.append(usable, facts, alarm, leaving, add);
+  header.append(usable, facts, alarm, standby, leaving, add);
   const element = make("article", "card", header, table.element);
   return {
     element,
@@ -97,6 +98,7 @@ function makePanel(name) {
         next.ejections ? `${count(next.ejections)} ejections` : "",
       ].filter(Boolean).join(" · "));
       setText(alarm, next.panic ? "panic mode: health is ignored" : "");
+      setText(standby, next.served_by ? `served by ${next.served_by.pool}: ${next.served_by.reason}` : "");
       setText(leaving, next.leaving.map((each) =>
         `${each.address} removed: ${each.in_flight} still in flight`).join(", "));
       table.update(next.backends, (each) => (each.replaced || (each.usable && !each.reason) ? "" : "out"));
@@ -109,6 +111,16 @@ function describePrimary({ address, since, open, alone }) {
   if (alone) return `primary ${address}, chosen without a quorum`;
   if (!open) return `switching to ${address}`;
   return `primary ${address}${since ? ` for ${span(Math.max(0, Date.now() / 1000 - since))}` : ""}`;
+}
+
+// Look up an upstream in a row's `served_by`. It may be called "constructor", which every object inherits.
+export function standbyOf(name, servedBy = {}) {
+  return Object.hasOwn(servedBy, name) ? servedBy[name] : null;
+}
+
+export function withStandby(name, servedBy) {
+  const standby = standbyOf(name, servedBy);
+  return standby ? `${name} (served by ${standby.pool})` : name;
 }
 
 function describeZones(zones) {

@@ -144,6 +144,8 @@ def _print_tiers(data: api.Routing, upstream: str, suffix: str) -> None:
     """Print the tiers that the request skips, and then the one that serves it, with its backends."""
     for tier in data.get("skipped_tiers", ()):
         echo(f"upstream  {tier['upstream']} is skipped: {tier['reason']}")
+    if "backups_reason" in data:
+        echo(f"backups   of {data.get('failover', upstream)} serve: {data['backups_reason']}")
     serving = f"failover  {data['failover']}" if "failover" in data else f"upstream  {upstream}"
     echo(f"{serving}, {_format_algorithm_and_protocol(data)}{suffix}")
     _print_candidate_backends(data)

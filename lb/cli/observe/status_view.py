@@ -244,6 +244,8 @@ def _print_upstream(upstream: api.Upstream) -> None:
         line += f", {replaced} replaced by a deploy"
     scope = " for at least one host" if upstream["own_backends"] else ""
     echo(line + (f", panic mode{scope}: health status is ignored" if upstream["panic"] else ""))
+    if standby := upstream.get("served_by"):
+        echo(f"  served by {standby['pool']}: {standby['reason']}")
     failing = sorted((each for each in backends if each["reason"]), key=lambda each: each["usable"])
     for backend in failing[:BACKENDS_LISTED_MAX]:
         echo(f"  {backend['name'] or backend['address']}  {_format_backend_problem(backend)}")

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from time import monotonic
 from typing import Final, NamedTuple
 
 import orjson
@@ -20,6 +21,7 @@ from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
 from lb.cluster.log.state_machine import AppliedEntry
 from lb.control.history.audit import BATCH_THRESHOLD, created_upstream_from_file
+from lb.control.history.failover_events import FailoverEvents, describe_event
 from lb.control.history.undo_requests import LaterChanges, Undo, build_undo_request, changed_api_paths
 from lb.errors import error_reason
 from lb.registry.commands import Command, RenewLease
@@ -67,6 +69,7 @@ class ChangeHistory:
         self._unwritten: list[bytes] = []  # Bounded by `HISTORY_BYTES_MAX`, as all lines are.
         self._on_disk = 0
         self._torn = False  # The file ends in a partial line because the disk was full.
+        self.is_resumed = False  # A previous controller has recorded the state in which this one starts.
 
     def load(self) -> None:
         """Load the history from disk, skipping anything unreadable."""
@@ -189,14 +192,23 @@ class ChangeHistory:
     async def run(self, instance: ControllerApi) -> None:
         """Record changes in `InstanceStateSample` and flush the history to disk, until cancelled."""
         before = sample_instance_state(instance)
+        failovers = FailoverEvents(instance.serving() if self.is_resumed else {})
         while True:
             await sleep_aligned(POLL_S)
             now = sample_instance_state(instance)
             for kind, text in describe_state_changes(before, now):
                 self.record(kind, text)
             before = now
+            self._record_failovers(instance, failovers)
             if self._unwritten:
                 await asyncio.to_thread(self.flush)
+
+    def _record_failovers(self, instance: ControllerApi, failovers: FailoverEvents) -> None:
+        current = instance.serving()
+        if due := list(failovers.observe(current, monotonic())):
+            login_services = instance.config.auth_upstreams()
+            for name, unlisted in due:
+                self.record("failover", describe_event(name, current[name], unlisted, login_services))
 
     async def close(self) -> None:
         """Flush the remaining entries."""
