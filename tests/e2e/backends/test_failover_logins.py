@@ -6,6 +6,8 @@ import pytest
 
 from e2e.conftest import Make
 from harness.daemons.daemon import Backend, until
+from harness.ports import free_ports
+from lb.builtin.forward_auth.messages import VIA
 
 HEALTH = 'health = { path = "/healthz", interval = "100ms", timeout = "10s", rise = 1, fall = 1 }'
 CONFIG = """
@@ -67,3 +69,27 @@ def test_a_backup_takes_over_the_checks(daemon: Make) -> None:
         login.healthy = False
 
         until(lambda: one.ask("/").status == 403, "the spare server's verdict")
+
+
+RELAY = """
+[listener.web]
+address = "127.0.0.1:{{port}}"
+upstream = "login"
+trusted_proxies = "127.0.0.1"
+trusted_headers = ["x-forwarded-uri"]
+
+[upstream.login]
+backends = "127.0.0.1:{port}"
+failover = "sorry"
+
+[upstream.sorry]
+backends = "{sorry}"
+"""
+
+
+def test_a_check_that_arrives_through_a_listener_does_not_fail_over(daemon: Make) -> None:
+    with closing(Backend("sorry")) as sorry:
+        one = daemon(RELAY.format(port=free_ports(1)[0], sorry=sorry.address), workers=1).start()
+
+        assert one.ask("/verify").text == "sorry"
+        assert one.ask("/verify", fields={"Via": VIA}).status in (502, 503)
