@@ -25,7 +25,7 @@ HTTP3_CADDY ?= out/caddy/bin/caddy
 BASE ?=
 BUILDS = --lb $(COMPILED)/venv/bin/lb $(if $(BASE),--also base=$(BASE))
 
-.PHONY: address-lists attacks balancing compare cluster cluster-size failover features figures footprint growth instructions instructions-python large-machines overload pauses php reloads servers worst-request zones
+.PHONY: address-lists attacks balancing compare cluster cluster-size failover features figures footprint growth instructions instructions-python large-machines outages overload pauses php reloads servers worst-request zones
 
 compare: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about an hour)
 	@mkdir -p $(dir $(RESULT))
@@ -78,6 +78,9 @@ balancing: compiled balancing-packages ## Compare how well Accord, nginx and HAP
 
 overload: compiled balancing-packages ## Compare Accord with HAProxy in front of overloaded and healthy backends (about 3 minutes)
 	$(BIN)/python bench/balancing/overload.py $(BUILDS) $(OPTIONS)
+
+outages: compiled balancing-packages ## Compare the requests that Accord, nginx and HAProxy lose when a pool fails beside a standby (about 3 minutes)
+	$(BIN)/python bench/balancing/outages.py --lb $(COMPILED)/venv/bin/lb --peers $(OPTIONS)
 
 zones: compiled instructions-packages ## Measure the requests that cross zones, and the cost of zones (about 6 minutes)
 	$(BIN)/python bench/balancing/zones.py --lb $(COMPILED)/venv/bin/lb $(OPTIONS)
