@@ -188,7 +188,7 @@ class Rewrite(Plugin["Rewrite.Config"]):
             return
         headers = res.headers
         if self.config.redirects:
-            sent = req._origin.forwarded_host().decode("latin-1")
+            sent = req._origin.sent_host().decode("latin-1")
             names = (req.host, sent, res.backend, res.endpoint.rpartition(" ")[2])
             hosts = {_without_default_port(name.removeprefix("https://")) for name in names if name}
             for name in ("Location", "Content-Location"):

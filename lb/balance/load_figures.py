@@ -57,6 +57,14 @@ QUEUE_GIVE_UPS: Final = 12  # The same for the clients that gave up. See `queue_
 QUEUE_COUNTED_AT: Final = 13
 NEWEST_FIRST_UNTIL: Final = 14
 WATCHED_UNTIL: Final = 15  # Until this time, all workers measure the requests for `lb.balance.overload`.
+# These are for `lb.balance.standby`, and only an upstream with a standby has them.
+LEVEL_ANSWERED_AT: Final = 16  # When the level last gave a client a response that is no failure.
+LEVEL_SERVED_AT: Final = 17  # When the latest request started that it has served.
+LEVEL_STALLED_AT: Final = 18  # When it was last found not to answer a probe.
+BUSY_S: Final = 19  # The longest silence after which it has proved to be only busy.
+BUSY_UNTIL: Final = 20  # Until this time, BUSY_S is valid.
+LEVEL_PROBED_AT: Final = 21  # When a level that has been left was last probed.
+LEVEL_TRIED_AT: Final = 22  # When it last got a client's request as a trial.
 
 FLOOR_S: Final = 0.01  # With this, a few milliseconds make no difference.
 TOLERANCE: Final = 0.4  # The SLOWNESS that has no effect, which is a factor of 1.5.

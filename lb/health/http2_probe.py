@@ -13,12 +13,11 @@ from lb.http2.events import (
     TrailersReceived,
 )
 from lb.http2.fields import as_pairs
+from lb.http2.grpc import says_serving
 from lb.http2.settings import error_code_label, new_upstream_connection
 from lb.support.fast_dataclass import dataclass
 
 BODY_BYTES_MAX: Final = 64 * 1024  # Reading a response stops at this size.
-GRPC_CHECK: Final = b"/grpc.health.v1.Health/Check"
-SERVING: Final = b"\x08\x01"  # An encoded HealthCheckResponse with status SERVING.
 GRPC_UNIMPLEMENTED: Final = "12"  # UNIMPLEMENTED
 GRPC_NOT_FOUND: Final = "5"  # NOT_FOUND
 
@@ -93,7 +92,7 @@ def grpc_health_failure_reason(response: ProbeResponse) -> str:
         return f"status {response.status}: the backend may not be a gRPC server"
     match response.headers.get("grpc-status"):
         case "0":
-            return "" if response.body[5:] == SERVING else "the gRPC health status is not SERVING"
+            return "" if says_serving(response.body) else "the gRPC health status is not SERVING"
         case code if code == GRPC_UNIMPLEMENTED:
             return 'the backend has no gRPC health service: set health.type = "tcp"'
         case code if code == GRPC_NOT_FOUND:

@@ -20,6 +20,7 @@ from lb.health import http1_probe, http2_probe, redis_probe
 from lb.health.connection import ProbeConnection, ProbeError
 from lb.health.redis_masters import Role
 from lb.http.message import header_values
+from lb.http2.grpc import HEALTH_CHECK
 from lb.model import (
     ENABLE_TLS_HINT,
     FASTCGI_HINT,
@@ -386,7 +387,7 @@ def _host_header_mismatch_hint(target: ProbeTarget, status: int) -> str:
 async def _probe_http2(target: ProbeTarget, *, over_tls: bool = False) -> ProbeResult:
     check = target.check
     is_grpc = check.type == "grpc"
-    path = http2_probe.GRPC_CHECK if is_grpc else (check.path or "/").encode()
+    path = HEALTH_CHECK if is_grpc else (check.path or "/").encode()
     headers = [
         (b":method", b"POST" if is_grpc else check.method.encode()),
         (b":scheme", b"http" if target.tls is None else b"https"),

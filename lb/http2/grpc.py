@@ -15,7 +15,10 @@ from lb.http.reply import Reply
 from lb.http2.translate import Fields
 
 CONTENT_TYPE: Final = b"application/grpc"  # A suffix such as `+proto` may follow.
+HEALTH_CHECK: Final = b"/grpc.health.v1.Health/Check"
 HEALTH_WATCH: Final = b"/grpc.health.v1.Health/Watch"
+EMPTY_MESSAGE: Final = b"\0\0\0\0\0"  # As a HealthCheckRequest, it asks about the whole server.
+SERVING: Final = b"\x08\x01"  # An encoded HealthCheckResponse with status SERVING.
 UNKNOWN: Final = 2
 UNAVAILABLE: Final = 14
 _CODES: Final = {b"%d" % code: code for code in range(17)}
@@ -56,6 +59,11 @@ def is_grpc(head: RequestHead | None) -> bool:
 def parse_status(value: bytes) -> int:
     """Return the code in a `grpc-status` value. As for a gRPC client, an invalid one is UNKNOWN."""
     return _CODES.get(value, UNKNOWN)
+
+
+def says_serving(body: bytes) -> bool:
+    """Whether the response body of a health call has the status SERVING."""
+    return body[len(EMPTY_MESSAGE) :] == SERVING
 
 
 def status_of_proxy_error(http_status: int) -> int:

@@ -62,7 +62,7 @@ class RequestSource(Protocol):
     def endpoint_names(self) -> tuple[str, ...]: ...
     def endpoint_level(self, name: str) -> int: ...  # see `lb.proxy.exchanges.standby_levels`
     def is_endpoint_in_service(self, name: str) -> bool: ...
-    def forwarded_host(self) -> bytes: ...  # empty if the backend gets its own address
+    def sent_host(self) -> bytes: ...  # empty if the backend gets its own address
 
 
 class HeadSource(Protocol):

@@ -18,6 +18,10 @@ PATH_BYTES_MAX: Final = 200
 # A number, a hash or UUID, or another long token, if it has a digit. Names such as `v2` remain.
 _IDENTIFIER: Final = re.compile(rb"[\d.,_-]+|\d+\.\w+|[\da-fA-F-]{8,}|.{16,}")
 _DIGIT: Final = re.compile(rb"\d")
+# Identifiers that `path_pattern` keeps: a random token such as `aB3xK9`, and the number in `order-17`.
+_SHORT_IDENTIFIER: Final = re.compile(
+    r"(?<=/)(?=[\w-]*(?:[a-z][A-Z]|\d[a-zA-Z]))[\w-]{5,}(?=/|\Z)|(?<!/v)\d+"
+)
 
 
 class TimeSample:
@@ -59,6 +63,11 @@ def path_pattern(target: bytes) -> str:
     if len(segments) > len(names):
         names.append(b"*")
     return b"/".join(names).decode("ascii", "backslashreplace")
+
+
+def page_pattern(target: bytes) -> str:
+    """Like `path_pattern`, but with `*` for anything that may be an identifier. It is not for display."""
+    return _SHORT_IDENTIFIER.sub("*", path_pattern(target))
 
 
 def time_by_path(samples: Iterable[tuple[Record, float]]) -> dict[tuple[str, str], tuple[float, float]]:

@@ -34,7 +34,12 @@ def prepare_hash_table(
     previous = {each for each in own if (each.key, each.address) in in_use}
     yield None
     usable, _ = eligible_endpoints(
-        with_health, policy.panic_threshold, ejected, previous, can_wait=policy.limits.wait_for_backend
+        with_health,
+        policy.panic_threshold,
+        ejected,
+        previous,
+        can_wait=policy.limits.wait_for_backend,
+        has_later_tier=bool(policy.later_tiers),
     )
     yield None
     serving = [each for each in usable if not each.backup] or usable

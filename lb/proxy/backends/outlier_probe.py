@@ -12,20 +12,21 @@ a common problem, such as a cold cache, would look like a difference between the
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from lb.balance.outlier import TIMEOUT
+from lb.balance.outlier import INCONCLUSIVE, PASSED, TIMEOUT
 from lb.http.client_info import UNKNOWN_ADDRESS, ClientInfo
 from lb.http.files.script_call import ScriptCall
 from lb.http.message import RequestHead
 from lb.http1.parser import parse_request_head
+from lb.http2.grpc import EMPTY_MESSAGE, HEALTH_CHECK
 from lb.model import PHP_INDEX, Route
 from lb.proxy.backends.endpoint import LiveEndpoint
 
-ROUNDS: Final = 3  # Without other evidence, one comparison is not enough, because a page can fail at random.
-# The result of a probe request is one of these, or the cause of its failure.
-PASSED: Final = "passed"
-INCONCLUSIVE: Final = "inconclusive"
 _MISSING_SCRIPT: Final = "lb-outlier-probe.php"
 _REQUEST: Final = b"GET / HTTP/1.1\r\nHost: a\r\nUser-Agent: lb-outlier-probe\r\nAccept: */*\r\n\r\n"
+_GRPC_REQUEST: Final = (
+    b"POST / HTTP/1.1\r\nHost: a\r\nUser-Agent: lb-outlier-probe\r\nContent-Type: application/grpc\r\n"
+    b"TE: trailers\r\nContent-Length: %d\r\n\r\n" % len(EMPTY_MESSAGE)
+)
 
 # Sends a request to an endpoint, and later calls the function once with the result.
 SendProbe = Callable[[RequestHead, LiveEndpoint, Callable[[str], None]], None]
@@ -49,11 +50,13 @@ def probe_client(client: ClientInfo) -> ClientInfo:
     return anonymous.with_original_host(client.host)
 
 
-def probe_request(host: bytes | None) -> RequestHead:
-    """Return the request of a probe. `host` must come from a valid request."""
-    fields = parse_request_head(_REQUEST, None, len(_REQUEST), len(_REQUEST)).fields.copy()
+def probe_request(host: bytes | None, path: bytes = b"/") -> RequestHead:
+    """Return the request of a probe. `host` and `path` must come from a valid request."""
+    raw = _GRPC_REQUEST if path == HEALTH_CHECK else _REQUEST
+    head = parse_request_head(raw, None, len(raw), len(raw))
+    fields = head.fields.copy()
     fields.host = host
-    return RequestHead(_REQUEST, b"GET", b"/", 1, fields)
+    return RequestHead(raw, head.method, path, 1, fields)
 
 
 def probe_script_name(route: Route | None) -> str:

@@ -142,7 +142,7 @@ class ClientWait:
         if self.unanswered_s > UNANSWERED_S:
             record_outcome(endpoint, Fault.BACKEND, ABANDONED, now)
         elif is_open_stream:  # A stream usually ends when its client leaves.
-            record_outcome(endpoint, Fault.SUCCESS, "", now)
+            record_outcome(endpoint, Fault.SUCCESS, ABANDONED, now)
         if self.is_abandoned:
             exchange.worker.view[endpoint.errors["abandoned"]] += 1
         queue_s = 0.0 if exchange.delays is None else exchange.delays.queue_s

@@ -18,7 +18,7 @@ from lb.http1.client_timeout import expects_prompt_response
 from lb.ipc.worker_reports import RequestResult, RequestSample, UpstreamSamples
 from lb.net.ip import subscriber_network
 from lb.telemetry.request_record import Record
-from lb.telemetry.slow_paths import PATH_BYTES_MAX, path_pattern
+from lb.telemetry.slow_paths import PATH_BYTES_MAX, page_pattern
 
 # The size of each sample. With many busy upstreams, it shrinks to a share of `SHARED_SAMPLES`.
 SAMPLES_MAX: Final = 32
@@ -45,10 +45,6 @@ _FAILURES: Final[dict[str, RequestResult]] = {  # By outcome.
 }
 _ASSET_TYPE: Final = re.compile(rb"(?:image|font|audio|video)/|text/css|\w+/javascript", re.IGNORECASE)
 _PARAMETER_NAME: Final = re.compile(rb"&([^&=]*)=")
-# Identifiers that `path_pattern` keeps: a random token such as `aB3xK9`, and the number in `order-17`.
-_SHORT_IDENTIFIER: Final = re.compile(
-    r"(?<=/)(?=[\w-]*(?:[a-z][A-Z]|\d[a-zA-Z]))[\w-]{5,}(?=/|\Z)|(?<!/v)\d+"
-)
 
 
 class _Period:
@@ -148,7 +144,7 @@ def _classify_response(head: RequestHead, response: ResponseHead | None, status:
 
 def _group(path: bytes) -> str:
     """Return a name that similar paths share, such as `/orders/*` or `/blog/`."""
-    pattern = _SHORT_IDENTIFIER.sub("*", path_pattern(path))
+    pattern = page_pattern(path)
     directory, _, name = pattern.rstrip("/").rpartition("/")
     # Scanners invent top-level paths, and a working `/api/version` says nothing about `/api/17`.
     return pattern if not directory or name == "*" else f"{directory}/"

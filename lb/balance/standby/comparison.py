@@ -1,0 +1,225 @@
+"""
+Compares a level that seems to serve nothing with its standby.
+
+    FIRST     One endpoint is asked for `/`. While that works, this probe is all that a suspicion costs.
+    WITNESS   The standby is asked for the same page. If it fails too, the cause is one that they share.
+    ROUND     Every endpoint is asked for that page and, in the first round, one of them for each known page.
+    PAUSE     A level that sheds load gets the time to complete a request, before the next round.
+    CONFIRM   The standby is asked again, because the start of a common problem looks like a difference.
+
+Any success keeps the level, and so does a probe without a clear result, such as a 503 with `Retry-After`.
+An outage begins with requests in flight, so the response to an older request only postpones the verdict.
+New requests are held meanwhile, so the verdict costs no requests, and need not be hasty.
+"""
+
+# Not compiled: it runs only for a few requests.
+
+from collections.abc import Sequence
+from enum import Enum
+from math import inf
+from typing import Final, NamedTuple, Protocol
+
+from lb.balance.outlier import CONNECT_CAUSES, INCONCLUSIVE, PASSED, REJECTED, ROUNDS
+from lb.balance.standby.patience import Patience
+
+MEMBERS_MAX: Final = 64  # The endpoints of the level that are probed.
+WITNESSES_MAX: Final = 2  # The endpoints of each later level that are probed.
+ROUNDS_MAX: Final = 8  # If the clients' requests have given no evidence by then, the level is kept.
+UNCONFIRMED_HOLD_S: Final = 1.0  # After an error, requests are held for this long without a working standby.
+FIRST_RELEASE_STEPS: Final = 2  # Until then, requests that a retry can save may provide the evidence.
+
+
+class Phase(Enum):
+    """The state of a `Comparison`. The module docstring describes all but the last two, the verdicts."""
+
+    FIRST = 1
+    WITNESS = 2
+    ROUND = 3
+    PAUSE = 4
+    CONFIRM = 5
+    KEEP = 6
+    LEAVE = 7
+
+
+class ProbedPage(Protocol):
+    """What a probe asks for."""
+
+    @property
+    def is_home(self) -> bool:
+        """Whether this is `/` or gRPC's health call, and not a page that is known to have worked."""
+
+
+def shows_service(page: ProbedPage, result: str) -> bool:
+    """Whether a probe's result shows a working endpoint. Many of them have no home page."""
+    return result == PASSED or (result == REJECTED and page.is_home)
+
+
+class Question[E, P]:
+    """One probe. The caller sends it, and sets `result` to one of `lb.balance.outlier` or to a cause."""
+
+    def __init__(self, endpoint: E, page: P) -> None:
+        self.endpoint = endpoint
+        self.page = page
+        self.result = ""
+
+
+class LevelFacts(NamedTuple):
+    """What the clients' requests show."""
+
+    answered_at: float  # When the level last gave a response that is no failure.
+    served_at: float  # When the latest request started that it has served.
+    has_failed: bool  # See `PageEvidence.shows_failure`.
+    is_busy: bool  # The level has requests in flight, apart from streams and very old ones.
+
+
+class Comparison[E, P: ProbedPage]:
+    """
+    One comparison. Call `advance` at once, whenever a probe has ended, and several times in each step.
+
+    Args:
+        members: The level's endpoints.
+        witnesses: Endpoints of the later levels.
+        home: The home page of the request that has raised the suspicion.
+        known: Other pages that have worked.
+        is_stall: The suspicion comes from requests without an answer, and not from a failure.
+
+    Attributes:
+        page: The page that decides.
+        cause: The cause of the latest failure of that page.
+        is_silent: The level has not answered the first probe within a step.
+        is_home_useless: The result for `/` has said nothing about the level.
+    """
+
+    def __init__(
+        self,
+        members: Sequence[E],
+        witnesses: Sequence[E],
+        home: P,
+        known: Sequence[P],
+        patience: Patience,
+        now: float,
+        *,
+        is_stall: bool,
+    ) -> None:
+        self.phase = Phase.FIRST
+        self.page = home
+        self.cause = ""
+        self.is_silent = self.is_home_useless = False
+        self._members, self._witnesses, self._known = members, witnesses, known
+        self._patience = patience
+        self._is_stall = is_stall
+        self._began_at = self._asked_at = now
+        self._doubted_at = inf  # When the standby first passed.
+        self._rounds = self._released = 0
+        self._batch: list[Question[E, P]] = []  # The probes of the current phase.
+        self._level_questions: list[Question[E, P]] = []  # Those whose success would keep the level.
+
+    def holds_requests(self, facts: LevelFacts, now: float) -> bool:
+        """Whether new requests wait. Long polls look like a stall, so that alone delays nobody."""
+        if self.phase is Phase.KEEP:
+            return False
+        if now >= self._doubted_at:
+            return True
+        has_answered = facts.answered_at > self._began_at
+        return not (self._is_stall or has_answered) and now < self._began_at + UNCONFIRMED_HOLD_S
+
+    def take_release(self, facts: LevelFacts, now: float) -> bool:
+        """Whether one held request must go on now, because only requests can provide the missing evidence."""
+        due_at = self._doubted_at + (FIRST_RELEASE_STEPS + self._released) * self._patience.step_s
+        is_due = now >= due_at and not (facts.has_failed or self._is_stall)
+        self._released += is_due
+        return is_due
+
+    def advance(self, facts: LevelFacts, now: float) -> list[Question[E, P]]:
+        """Move on as far as the results allow, and return the probes to send."""
+        if self.phase in (Phase.KEEP, Phase.LEAVE):
+            return []
+        if not self._batch:
+            return self._ask_level(Phase.FIRST, [Question(self._members[0], self.page)], now)
+        if facts.served_at > self._began_at:
+            self.is_home_useless |= self._rounds > 0 and not self.is_silent
+            return self._decide(Phase.KEEP)
+        if facts.answered_at > self._began_at and (self._is_stall or self.is_silent):
+            return self._decide(Phase.KEEP)
+        return self._continue(facts, now)
+
+    def _continue(self, facts: LevelFacts, now: float) -> list[Question[E, P]]:
+        if self.phase is Phase.FIRST:
+            return self._after_first(facts, now)
+        if any(map(self._acquits, self._level_questions)):
+            return self._decide(Phase.KEEP)
+        if self.phase is Phase.ROUND:
+            return self._after_round(facts, now)
+        if self.phase is Phase.PAUSE:
+            return self._ask_members(now) if now >= self._asked_at + self._patience.step_s else []
+        return self._after_witnesses(now)
+
+    def _acquits(self, question: Question[E, P]) -> bool:
+        # If the page that decides gets a 404 on any endpoint, that endpoint differs from the failing ones.
+        is_decisive = question.page is self.page
+        return question.result in (PASSED, INCONCLUSIVE) or (question.result == REJECTED and is_decisive)
+
+    def _after_first(self, facts: LevelFacts, now: float) -> list[Question[E, P]]:
+        (first,) = self._batch
+        if not first.result:
+            self.is_silent = now >= self._asked_at + self._patience.step_s
+            return self._ask_witnesses(Phase.WITNESS, now) if self.is_silent else []
+        if first.result == REJECTED and self.page.is_home:
+            self.is_home_useless = True
+            page = next((each for each in self._known if not each.is_home), None)
+            if page is not None and facts.has_failed:
+                self.page = page
+                return self._ask_level(Phase.FIRST, [Question(first.endpoint, page)], now)
+        # Whatever the result, a level that answers promptly has not stalled.
+        if self._acquits(first) or (self._is_stall and not facts.has_failed):
+            return self._decide(Phase.KEEP)
+        return self._ask_witnesses(Phase.WITNESS, now)
+
+    def _after_witnesses(self, now: float) -> list[Question[E, P]]:
+        if not any(shows_service(self.page, each.result) for each in self._batch):
+            return self._decide(Phase.KEEP) if all(each.result for each in self._batch) else []
+        if self.phase is Phase.CONFIRM:
+            return self._decide(Phase.LEAVE)
+        self._doubted_at = now
+        return self._ask_members(now)
+
+    def _after_round(self, facts: LevelFacts, now: float) -> list[Question[E, P]]:
+        if not all(each.result for each in self._batch):
+            return []
+        self._rounds += 1
+        self.cause = self._batch[0].result
+        step_s, doubted_s = self._patience.step_s, now - self._doubted_at
+        is_out_of_time = doubted_s >= self._patience.silence_s
+        is_over = is_out_of_time or all(each.result in CONNECT_CAUSES for each in self._batch)
+        has_evidence = facts.has_failed or (self._is_stall and is_over)
+        # Slow failures have given the level as much time as several rounds would.
+        has_persisted = self._rounds >= ROUNDS or doubted_s >= ROUNDS * step_s
+        is_idle = now >= facts.answered_at + (ROUNDS - 1) * step_s and (is_over or not facts.is_busy)
+        if has_evidence and has_persisted and is_idle:
+            return self._ask_witnesses(Phase.CONFIRM, now)
+        if (is_out_of_time and has_persisted) or (not has_evidence and self._rounds >= ROUNDS_MAX):
+            return self._decide(Phase.KEEP)
+        self.phase, self._asked_at = Phase.PAUSE, now
+        return []
+
+    def _ask_members(self, now: float) -> list[Question[E, P]]:
+        members = self._members
+        questions = [Question(each, self.page) for each in members]
+        if not self._rounds:
+            others = [each for each in self._known if each is not self.page]
+            questions += [Question(members[index % len(members)], page) for index, page in enumerate(others)]
+        return self._ask_level(Phase.ROUND, questions, now)
+
+    def _ask_level(self, phase: Phase, questions: list[Question[E, P]], now: float) -> list[Question[E, P]]:
+        self._level_questions = [each for each in self._level_questions if not each.result] + questions
+        self.phase, self._batch, self._asked_at = phase, questions, now
+        return questions
+
+    def _ask_witnesses(self, phase: Phase, now: float) -> list[Question[E, P]]:
+        self.phase, self._asked_at = phase, now
+        self._batch = [Question(each, self.page) for each in self._witnesses]
+        return self._batch
+
+    def _decide(self, verdict: Phase) -> list[Question[E, P]]:
+        self.phase = verdict
+        return []

@@ -1,0 +1,82 @@
+"""
+Reports the attempts of an `Exchange` to the `LevelWatch` of an upstream that has a standby.
+
+It also decides what a probe of that watch asks for. Times are monotonic,
+in seconds.
+"""
+
+from lb.balance.failure_attribution import LOWEST_STATUS
+from lb.balance.outlier import CONNECT_CAUSES, STATUS
+from lb.http.long_lived import is_long_poll
+from lb.http.message import RequestHead, ResponseHead, header_values
+from lb.http2 import grpc
+from lb.model import Upstream
+from lb.net.tls import HTTP2
+from lb.proxy.backends.endpoint import LiveEndpoint
+from lb.proxy.backends.level_watch import WatchedRequest
+from lb.proxy.backends.upstream import LiveUpstream
+
+
+def report_response(
+    request: WatchedRequest,
+    upstream: LiveUpstream,
+    endpoint: LiveEndpoint,
+    status: int,
+    started: float,
+    first_byte_s: float,
+    now: float,
+) -> None:
+    """Report a response that is no failure."""
+    watch, is_served = upstream.watch, status < LOWEST_STATUS
+    if watch is not None:
+        watch.record_answer(upstream, endpoint, started, now, is_served=is_served)
+        if is_served:
+            watch.record_page(request, first_byte_s, now)
+
+
+def report_error_status(
+    request: WatchedRequest,
+    upstream: LiveUpstream,
+    endpoint: LiveEndpoint,
+    head: ResponseHead,
+    started: float,
+    now: float,
+) -> None:
+    """Report a status in `outlier.statuses`."""
+    if is_deliberate(head):
+        report_response(request, upstream, endpoint, head.status, started, 0.0, now)
+    else:
+        report_level_failure(request, upstream, endpoint, STATUS, now)
+
+
+def report_level_failure(
+    request: WatchedRequest, upstream: LiveUpstream, endpoint: LiveEndpoint, cause: str, now: float
+) -> None:
+    """Report an attempt that has failed through the fault of its backend."""
+    watch = upstream.watch
+    if watch is None:
+        return
+    if cause in CONNECT_CAUSES:
+        watch.record_connect_failure(request)
+    else:
+        watch.record_failure(upstream, request, endpoint, now)
+
+
+def home_path(head: RequestHead, policy: Upstream) -> bytes:
+    """Return the path that a probe asks for in place of this request. A gRPC server has no `/`."""
+    is_call = policy.protocol == HTTP2 and head.fields.te == b"trailers" and grpc.is_grpc(head)
+    return grpc.HEALTH_CHECK if is_call else b"/"
+
+
+def is_plain_visit(head: RequestHead) -> bool:
+    """Whether a request is one that any crawler might send, so that a probe may repeat it."""
+    lines = head.fields.forwarded
+    has_credentials = bool(header_values(lines, b"cookie") or header_values(lines, b"authorization"))
+    return (
+        head.method == b"GET" and b"?" not in head.target and not has_credentials and not is_long_poll(head)
+    )
+
+
+def is_deliberate(head: ResponseHead) -> bool:
+    """Whether an error announces maintenance, during which writes must not reach a stale copy."""
+    return head.status == 503 and bool(header_values(head.fields.forwarded, b"retry-after"))
