@@ -2,7 +2,7 @@
 
 import asyncio
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -15,7 +15,7 @@ from lb.admin.auth.access import CALLER
 from lb.admin.auth.host_access import authorize_host_labels
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.endpoints.last_requests import find_last_requests
-from lb.admin.endpoints.place_guards import check_drain
+from lb.admin.endpoints.place_guards import checked_drain
 from lb.admin.endpoints.place_selection import Selection, select_place
 from lb.admin.framework.declared_input import read_body
 from lb.admin.framework.middleware import JsonResponse, parse_seconds, query_flag, respond
@@ -120,13 +120,20 @@ class BackendGroupHandlers(WriteHandlers):
     async def _drain(self, request: web.Request, command: SetPlace, selection: Selection) -> Registry:
         registry = selection.registry
         command = replace(command, networks=selection.networks, names=tuple(sorted(selection.names)))
-        if not command.force:
-            await check_drain(self._instance, selection)
-            checked = {
-                name: count_unchanged_backends(registry.upstreams[name], registry.revision)
-                for name in selection.backends
-            }
-            command = replace(command, checked_at=registry.revision, checked=checked)
+        if command.force:
+            return await self._commit_drain(request, command, selection, covered=())
+        checked = {
+            name: count_unchanged_backends(registry.upstreams[name], registry.revision)
+            for name in selection.backends
+        }
+        command = replace(command, checked_at=registry.revision, checked=checked)
+        is_dry_run = query_flag(request, "dry_run")
+        async with checked_drain(self._instance, selection, command.by, is_dry_run=is_dry_run) as covered:
+            return await self._commit_drain(request, command, selection, covered)
+
+    async def _commit_drain(
+        self, request: web.Request, command: SetPlace, selection: Selection, covered: Container[str]
+    ) -> Registry:
         try:
             return await self._commit(request, selection, [command])
         except RefusedError as error:
@@ -136,7 +143,8 @@ class BackendGroupHandlers(WriteHandlers):
         selection.warnings.append(
             "a member runs an older version, so only the present backends were drained, each by itself"
         )
-        return await self._commit(request, selection, self._own_state_commands(request, command, selection))
+        commands = self._own_state_commands(request, command, selection, covered)
+        return await self._commit(request, selection, commands)
 
     async def _enable(self, request: web.Request, command: SetPlace, selection: Selection) -> Registry:
         registry = selection.registry
@@ -162,7 +170,7 @@ class BackendGroupHandlers(WriteHandlers):
         return await self._commit(request, selection, self._own_state_commands(request, command, selection))
 
     def _own_state_commands(
-        self, request: web.Request, command: SetPlace, selection: Selection
+        self, request: web.Request, command: SetPlace, selection: Selection, covered: Container[str] = ()
     ) -> list[Command]:
         """Return the commands that change the backends themselves, as versions below `PLACES_LEVEL` do."""
         instance, state = self._instance, State.DRAINING if command.is_out else State.ACTIVE
@@ -170,8 +178,8 @@ class BackendGroupHandlers(WriteHandlers):
         for name, keys in selection.whole.items():
             template = PatchUpstream(edits=(), **self._writes.common_command_fields(request, name))
             template = authorize_host_labels(instance, request[CALLER], template)
-            if name not in instance.config.upstream:
-                template = replace(template, force=True)  # `check_drain` has judged it.
+            if name not in instance.config.upstream or name in covered:
+                template = replace(template, force=True)  # `checked_drain` has judged it.
             changeable = [each.key for each in changeable_backends(selection.registry, name, keys)]
             commands += state_commands(template, changeable, state, command.duration_s)
         return commands

@@ -1,22 +1,44 @@
 """Refuses the drain of a machine or a zone that would stop an upstream."""
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Final
 
 from lb.admin.api_types.problem_details import ApiProblem
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.endpoints.place_selection import Selection
 from lb.admin.peers.peer_calls import members_using_upstream
+from lb.admin.peers.tier_lock import holding_tier_lock
 from lb.admin.stats.backend_status import StatusReader
+from lb.admin.stats.tiers import TierCover
 from lb.ipc.snapshots.backend_endpoints import endpoints_of
 from lb.model import Health
 from lb.registry.describe import summarize_changes
 from lb.registry.group_changes import refusal_of_drain
+from lb.registry.values import Actor
 
 FORCE_HINT: Final = "add, enable or promote another backend first, or retry with --force"
 
 
-async def check_drain(instance: ControllerApi, selection: Selection) -> None:
-    """Raise ApiProblem if the drain could miss a part of the place, or would stop an upstream in use."""
+@asynccontextmanager
+async def checked_drain(
+    instance: ControllerApi, selection: Selection, by: Actor, *, is_dry_run: bool
+) -> AsyncIterator[set[str]]:
+    """
+    Check a drain, which must be proposed within the block. Yield the upstreams that other tiers cover.
+
+    Raises:
+        ApiProblem: The drain could miss a part of the place, or would stop an upstream in use.
+    """
+    covered = await _check_drain(instance, selection)
+    if is_dry_run or not covered:
+        yield covered
+        return
+    async with holding_tier_lock(instance, by):
+        yield await _check_drain(instance, selection)  # The previous holder may have drained such a tier.
+
+
+async def _check_drain(instance: ControllerApi, selection: Selection) -> set[str]:
     if not selection.networks:
         raise ApiProblem(
             "conflict",
@@ -26,13 +48,18 @@ async def check_drain(instance: ControllerApi, selection: Selection) -> None:
     harms = await run_in_thread(
         lambda: {name: _harm(instance, selection, name) for name in selection.backends}
     )
+    cover = TierCover(instance, selection.index)
+    covered = await run_in_thread(
+        lambda: {name for name, harm in harms.items() if harm and cover.may_be_emptied(name)}
+    )
     details = [
         f"{harm} ({summarize_changes(selection.backends[name])})"
         for name, harm in harms.items()
-        if harm and await _is_in_use(instance, name)
+        if harm and name not in covered and await _is_in_use(instance, name)
     ]
     if details:
         raise ApiProblem("would-empty", f"nothing was changed: {summarize_changes(details)}", FORCE_HINT)
+    return covered
 
 
 async def _is_in_use(instance: ControllerApi, upstream: str) -> bool:

@@ -105,7 +105,7 @@ def test_an_operator_sees_which_tier_serves_and_why(
     until(lambda: "its requests have failed over to standby" in lb(one, "status").out, "the serving tier")
 
 
-def test_a_rollout_adds_the_standby_and_emptying_the_first_tier_needs_force(
+def test_a_rollout_adds_the_standby_and_the_first_tier_can_then_be_drained(
     pools: tuple[list[Backend], list[Backend]], group: MakeGroup
 ) -> None:
     main, standby = pools
@@ -118,8 +118,9 @@ def test_a_rollout_adds_the_standby_and_emptying_the_first_tier_needs_force(
     rollout = member.admin("/v1/rollouts", "POST", body=body)
     assert rollout.status == 201, rollout.text
 
-    assert lb(member, "backend", "drain", "shop", main[0].address).status == ExitCode.REFUSED
-    assert lb(member, "backend", "drain", "shop", main[0].address, "--force").status == 0
+    until(lambda: lb(member, "backend", "drain", "shop", main[0].address).status == 0, "the standby's check")
+    assert lb(member, "backend", "drain", "standby", standby[0].address).status == 0
+    assert lb(member, "backend", "drain", "standby", standby[1].address).status == ExitCode.REFUSED
 
     cluster.wait_on_all(lambda each: each.ask().text == "standby", "the failover")
 
