@@ -9,6 +9,7 @@ from lb.admin.stats.backend_comparison import BackendKey, BackendTraffic
 from lb.admin.stats.backend_status import BackendStatus, StatusReader, unanswered_former_primary
 from lb.admin.stats.recent_stats import TrafficStats
 from lb.admin.stats.slowdowns import automatic_limits
+from lb.admin.stats.tiers import TierCover
 from lb.admin.views import upstream_entry
 from lb.alarms.active import Finding
 from lb.alarms.backend_watch import Diagnosis
@@ -40,6 +41,7 @@ def backend_findings(
     panics = stats.figures.totals.sum_by("lb_upstream_panic", "upstream")
     limits = automatic_limits(stats.figures)
     served_by = _serving_tiers(stats)
+    cover = TierCover(instance)
     wall_offset = wall_time() - monotonic()
     for name, upstream in instance.config.upstream.items():
         reader = StatusReader(instance, name)
@@ -62,7 +64,11 @@ def backend_findings(
                     detail += _count_failures(stats.traffic().get(name, {}).get(key))
                 delay_s = PLANNED_WORK_S if key in starting else checks_s
                 yield Finding(alarm, subject, f"backend {subject}: {status.reason}", detail, delay_s)
-        if _is_watched(instance, name, upstream):
+        is_drained = bool(backends) and not any(
+            each.is_active or statuses[key].usable for key, each in backends.items()
+        )
+        is_planned_move = is_drained and cover.is_covered(name)
+        if _is_watched(instance, name, upstream) and not is_planned_move:
             current = [each for each in statuses.values() if not each.replaced]
             yield from upstream_findings(
                 name,

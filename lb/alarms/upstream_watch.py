@@ -6,7 +6,7 @@ from functools import partial
 from math import inf
 from typing import Final, NamedTuple
 
-from lb.admin.stats.backend_status import BackendStatus
+from lb.admin.stats.backend_status import DRAINED, BackendStatus
 from lb.alarms.active import Finding
 from lb.alarms.impact import NEVER_S, UpstreamState
 from lb.alarms.outage import DOWN_AFTER_S, STALE_S, SUSPICION_S, Checks, OutageDetector
@@ -14,7 +14,7 @@ from lb.alarms.outbox import AT_RISK, DOWN, OVERLOADED
 from lb.alarms.overload import PAUSE_S, OverloadDetector, RequestCounts
 from lb.alarms.page_history import PageHistory
 from lb.ipc.worker_reports import UpstreamSamples
-from lb.model import Health
+from lb.model import Health, State
 from lb.telemetry.alarm_kinds import ALARMS, PLANNED_WORK_S
 
 REOPENING_S: Final = 15.0  # After maintenance mode, the backends get this long to pass their health checks.
@@ -28,6 +28,8 @@ PREDICATES: Final = {
     "broken": ("sends incomplete or invalid responses", "send incomplete or invalid responses"),
     "queue": ("is at its limit or unavailable", "are at their limit or unavailable"),
     "unusable": ("is out of service", "are out of service"),
+    "ejected": ("is ejected, because its requests fail", "are ejected, because their requests fail"),
+    "mixed": ("is unhealthy or ejected", "are unhealthy or ejected"),
     "overloaded": ("is overloaded", "are overloaded"),
     "check": ("fails its health check", "fail their health check"),
     "check-5xx": ("returns 5xx to its health check", "return 5xx to their health check"),
@@ -46,6 +48,7 @@ CHECK_CAUSES: Final = {
     "status 5": "check-5xx",
     "status 4": "check-4xx",
 }
+_WITHDRAWN: Final = (State.DRAINING, State.DISABLED, DRAINED)  # By the operator.
 OVERLOAD_ADVICE: Final = "unless a dependency such as the database is slow, add backends"
 
 
@@ -287,20 +290,30 @@ def _describe_outage(
     if not backends:
         return "is down: it has no backends"
     usable = sum(each.usable for each in backends)
-    causes = [cause for each in backends if (cause := _check_cause(each))]
+    # A drained backend is often stopped on purpose, so it must not get the blame.
+    active = [each for each in backends if each.state not in _WITHDRAWN]
+    causes = [cause for each in active if (cause := _check_cause(each))]
     overload_fails_checks = symptoms.is_backlogged and not usable and "timeout" in causes
     if (symptoms.is_down and usable) or overload_fails_checks:
         in_service = sum(each.usable or each.ejected or bool(_check_cause(each)) for each in backends)
         return f"is down: {_describe_failures(in_service, usable, symptoms)}"
     if usable:
         return f"{AT_RISK}: it can use only {usable} of its {len(backends)} backends" if is_panic else ""
-    if not causes:
-        return f"is down: {_all_backends(len(backends), 'unusable')}"
+    ejected = sum(each.ejected and not _check_cause(each) for each in active)
+    if ejected or not causes:
+        return f"is down: {_describe_exclusions(len(backends), ejected, len(causes))}"
     cause = causes[0] if len(set(causes)) == 1 else "check"
     has_worked_since = all(symptoms.worked_at + wall_offset > (each.since or 0.0) for each in backends)
     if is_panic and has_worked_since and not symptoms.is_down and not symptoms.is_suspected:
         return f"{AT_RISK}: {_all_backends(len(causes), cause)}, although requests still succeed"
     return f"is down: {_all_backends(len(causes), cause)}"
+
+
+def _describe_exclusions(total: int, ejected: int, unhealthy: int) -> str:
+    """Describe an upstream without a usable backend, if its health checks do not explain all of that."""
+    if not ejected:
+        return _all_backends(total, "unusable")
+    return _all_backends(ejected + unhealthy, "mixed" if unhealthy else "ejected")
 
 
 def _describe_failures(in_service: int, usable: int, symptoms: Symptoms) -> str:

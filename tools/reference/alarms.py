@@ -61,6 +61,9 @@ connections or half of the pages that used to work fail.
 A page fails if it gets a 5xx status or a broken response, or if Accord or the client gives up waiting.
 Static files, cached responses, assets, redirects, 4xx responses and paths such as `/healthz` are not pages.
 
+In a [`failover` chain](algorithms.md#failover), a tier that fails raises the alarm even if another serves.
+A drained tier raises it only if some of its clients have no other usable tier.
+
 If only some members are affected, the message names them.
 The alarm ends once pages work again, usually within a minute, and its message then says `[resolved]`.
 It says `[ended]` if Accord can no longer tell, for example because you have removed the upstream.
