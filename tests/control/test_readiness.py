@@ -49,6 +49,7 @@ def member(
 ) -> Member:
     made = Member(instance, reports)
     monkeypatch.setattr(readiness, "has_usable_backend", lambda instance: made.up)
+    monkeypatch.setattr(readiness, "_reaches", lambda instance, upstreams: made.up)
     return made
 
 
