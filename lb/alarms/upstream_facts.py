@@ -48,6 +48,7 @@ def upstreams_with_unsampled_clients(config: Config, figures: Figures) -> set[st
     }
     counts = (
         figures.recent.sum_by("lb_requests_total", "upstream"),
+        figures.recent.sum_by("lb_failovers_total", "failover"),
         figures.totals.sum_by("lb_backend_requests_in_flight", "upstream"),
         figures.totals.sum_by("lb_queue_length", "upstream"),
     )

@@ -241,6 +241,10 @@ FAMILIES: dict[str, MetricFamily] = {
         "upstream failover",
         "Requests and TCP connections for `upstream` that went to a backend of its later tier `failover`.",
     ),
+    "lb_failover_failures_total": _counter(
+        "upstream failover method code outcome",
+        "The part of `lb_failures_total` that failed in the later tier `failover`, or in its queue.",
+    ),
     "lb_queue_rejections_total": _counter(
         "upstream", "Requests that were refused or displaced because the upstream's queue was full."
     ),

@@ -122,7 +122,7 @@ def test_slow_instance_is_named() -> None:
         ({"lb_queue_length": 3}, "requests wait in its queue (6 waiting)"),
         ({"lb_queue_rejections_total": 2}, "its queue is full (4 recently rejected)"),
         (
-            {"lb_automatic_limit": 4, "lb_queue_length": 3, "lb_requests_total": 90, "lb_failures_total": 30},
+            {"lb_automatic_limit": 4, "lb_queue_length": 3, "lb_backend_requests_total": 60},
             "the automatic limit admits 8 requests at a time and holds 6; per second, 12.0 are served",
         ),
     ],

@@ -305,6 +305,11 @@ class _UpstreamRowBuilder:
         failing = defaultdict[str, float](float)
         for (name, code), rate in figures.rates("lb_requests_total", "upstream", "code").items():
             failing[name] += rate if code.startswith("5") else 0
+        moved = figures.rates("lb_failover_failures_total", "upstream", "failover", "code")
+        for (name, tier, code), rate in moved.items():
+            if code.startswith("5"):  # Those requests name the first tier, wherever they have failed.
+                failing[name] -= rate
+                failing[tier] += rate
         for name, rate in failing.items():
             classes = self._classes.setdefault(name, {})
             classes["5xx",] = max(classes.get(("5xx",), 0.0), rate)

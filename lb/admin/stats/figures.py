@@ -6,7 +6,8 @@ restarts or stops responding therefore cannot cause a spike or a negative rate. 
 bucket by bucket, because percentiles cannot be combined. This module does no I/O.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from operator import add
 from typing import Annotated, Final, NamedTuple
@@ -14,6 +15,7 @@ from typing import Annotated, Final, NamedTuple
 from pydantic import Field
 
 from lb.admin import api_types as api
+from lb.admin.stats.failure_summary import FAILURES, LABELS
 from lb.support.fast_dataclass import dataclass
 from lb.telemetry.metric_names import FAMILIES
 from lb.telemetry.metrics import HISTOGRAM_SLOTS, Histogram, Labels, MetricsSnapshot, Values
@@ -51,6 +53,7 @@ COUNTERS: Final = (
     "lb_zone_requests_total",
     "lb_failures_total",
     "lb_failovers_total",
+    "lb_failover_failures_total",
     "lb_cache_requests_total",
     "lb_limit_rejections_total",
     "lb_queue_rejections_total",
@@ -64,6 +67,7 @@ HISTOGRAMS: Final = (BACKEND, REQUEST)
 # Workers publish their counts in batches, so a shorter window would exaggerate the rates.
 WINDOW_MIN_S: Final = 1.0
 RATE_SCALE: Final = 1_000_000  # Series hold integers, so rates are stored in millionths.
+ROUNDING_ERROR: Final = 0.001  # Less than the rate of a single request in any window.
 COUNT_MAX: Final = 1 << 56  # The sum over all members must fit into 64 bits.
 SEPARATOR: Final = "\0"  # Joins label values, which cannot contain it.
 
@@ -183,6 +187,24 @@ class Figures:
     def backend_latency(self, upstream: str, key: str) -> api.Latency:
         """Return a backend's p50 and p99 time to first byte, in ms."""
         return percentiles(self.recent.histogram(BACKEND, upstream=upstream, backend=key))
+
+
+def failures_by_tier(sum_by: Callable[..., Mapping[tuple[str, ...], float]]) -> dict[tuple[str, ...], float]:
+    """
+    Return the failed requests by `failure_summary.LABELS`, under the upstream in which they failed.
+
+    Like all metrics of requests, `lb_failures_total` names the first tier.
+
+    Args:
+        sum_by: `Figures.rates`, or `sum_by` of `Figures.recent`.
+    """
+    failures = defaultdict(float, sum_by(FAILURES, *LABELS))
+    moved = sum_by("lb_failover_failures_total", "upstream", "failover", "method", "code", "outcome")
+    for (first, tier, *kind), count in moved.items():
+        failures[first, "", *kind] -= count
+        failures[tier, "", *kind] += count
+    # The rates of several series are rounded separately, so a difference may not be exactly zero.
+    return {key: count for key, count in failures.items() if count > ROUNDING_ERROR}
 
 
 def percentiles(durations: Histogram) -> api.Latency:

@@ -22,7 +22,7 @@ from lb.admin.stats.backend_comparison import (
     split_into_pools,
 )
 from lb.admin.stats.backend_status import backend_status
-from lb.admin.stats.figures import CounterSample, Figures
+from lb.admin.stats.figures import CounterSample, Figures, failures_by_tier
 from lb.admin.stats.recoveries import RECOVERED, LastFailure
 from lb.admin.stats.slowdowns import full_queues, slow_instances
 from lb.admin.stats.traffic_shares import ShareReader, highlights
@@ -274,7 +274,7 @@ class TrafficStats:
 
     def describe_failures(self) -> str:
         """Return a summary of the recent failed requests, or "" if there are none."""
-        failed = self.figures.recent.sum_by(failure_summary.FAILURES, *failure_summary.LABELS)
+        failed = failures_by_tier(self.figures.recent.sum_by)
         if not failed:
             return ""
         requests = int(self.figures.recent.total("lb_requests_total"))

@@ -4,7 +4,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
 from lb.admin.stats.backend_comparison import Level, find_slow
-from lb.admin.stats.figures import REQUEST, Figures
+from lb.admin.stats.failure_summary import CLIENT_LEFT
+from lb.admin.stats.figures import REQUEST, Figures, failures_by_tier
 from lb.support.duration import format_seconds
 from lb.telemetry.metrics import Histogram
 
@@ -13,8 +14,11 @@ def slow_instances(members: Mapping[str, Figures]) -> Iterator[str]:
     """Describe each slow instance. Upstreams are compared separately, because traffic mixes differ."""
     upstreams: defaultdict[str, dict[str, Histogram]] = defaultdict(dict)
     for name, figures in members.items():
+        # The durations name the first tier, even if a slower standby has served the requests.
+        failed_over = figures.recent.sum_by("lb_failovers_total", "upstream")
         for (upstream,), durations in figures.recent.histograms_by(REQUEST, "upstream").items():
-            upstreams[upstream][name] = durations
+            if (upstream,) not in failed_over:
+                upstreams[upstream][name] = durations
     worst: dict[str, tuple[float, float, str]] = {}
     for upstream, instances in upstreams.items():
         for name, (level, p50, usual) in find_slow(instances):
@@ -34,13 +38,18 @@ def automatic_limits(figures: Figures) -> dict[str, str]:
     if not limits:
         return {}
     held = figures.totals.sum_by("lb_queue_length", "upstream")
-    requests, failures = (
-        figures.rates(each, "upstream") for each in ("lb_requests_total", "lb_failures_total")
-    )
+    # Unlike the clients' requests, the backends' responses are counted in the tier that has the limit.
+    successes, failures = defaultdict[str, float](float), defaultdict[str, float](float)
+    for (upstream, code), rate in figures.rates("lb_backend_requests_total", "upstream", "code").items():
+        if not code.startswith("5"):
+            successes[upstream] += rate
+    for (upstream, _, _, code, outcome), rate in failures_by_tier(figures.rates).items():
+        failures[upstream] += rate
+        if _had_good_response(code, outcome):
+            successes[upstream] -= rate
     texts = {}
     for key, limit in sorted(limits.items()):
-        failed = failures.get(key, 0.0)
-        served = max(0.0, requests.get(key, 0.0) - failed)
+        served, failed = max(0.0, successes[key[0]]), failures[key[0]]
         texts[key[0]] = (
             f"the automatic limit admits {limit:,.0f} requests at a time and holds {held.get(key, 0):,.0f}; "
             f"per second, {served:,.1f} are served and {failed:,.1f} fail"
@@ -48,12 +57,19 @@ def automatic_limits(figures: Figures) -> dict[str, str]:
     return texts
 
 
+def _had_good_response(code: str, outcome: str) -> bool:
+    """Return whether a failed request had a status below 500 from its backend, but late or without a body."""
+    return outcome == "ok" if code == CLIENT_LEFT else not code.startswith("5")
+
+
 def full_queues(figures: Figures) -> dict[str, str]:
     """Describe each upstream whose requests wait in its queue, or were rejected by it."""
     waiting = figures.totals.sum_by("lb_queue_length", "upstream")
     rejected = figures.recent.sum_by("lb_queue_rejections_total", "upstream")
-    outcomes = figures.recent.sum_by("lb_failures_total", "upstream", "outcome")
-    expired = {key[:1]: count for key, count in outcomes.items() if key[1] == "queue_timeout"}
+    expired = defaultdict[tuple[str, ...], float](float)
+    for (upstream, *_, outcome), count in failures_by_tier(figures.recent.sum_by).items():
+        if outcome == "queue_timeout":
+            expired[upstream,] += count
     texts = {name: f"upstream {name}: {text}" for name, text in automatic_limits(figures).items()}
     for key in sorted({*waiting, *rejected, *expired}):
         if key[0] in texts:
