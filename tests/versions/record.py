@@ -57,6 +57,7 @@ RELEASES: Final = (
     Release(4, "6a5514b8f0c27b4120c9f83ac2c6afd3081f6417"),
     Release(5, "6560d4c8c778e70326f3538ceb5dad8102cfa01c"),
     Release(5, "7ad405c8137d8364e17f10d08f32f358ee4fd6ea"),
+    Release(5, "097cdf37e5bbd04971cf3553693f85c65e3faeeb"),
 )
 CONFIG: Final = """
 [listener.web]

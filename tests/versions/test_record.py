@@ -16,7 +16,7 @@ from registry import recorded
 from versions import record
 from versions.record import RELEASES, STORED_TYPES, Release, data_of, releases
 
-RELEASED_LEVEL = 2  # The feature level of the newest release.
+RELEASED_LEVEL = 3  # The feature level of the newest release.
 HINT = "increase DATA_FORMAT and add a step to lb.cluster.conversion.steps, or use a new feature level"
 
 
