@@ -15,7 +15,7 @@ BY_LABEL = {row.label: row for row in ROWS}
 FAULT_AT = 100.0
 REPAIRED_AT = 120.0
 FROZEN = "outage 1 frozen"
-UNHANDLED = "outage 2 503, but / is 404"
+FURTHER = "outage 2 503, but / is 404"
 
 
 def visit(after_s: float, status: int = 200, body: str = POOL, seconds: float = 0.02) -> Visit:
@@ -72,9 +72,9 @@ def test_sum_can_miss_although_each_row_meets_its_target(rows: int, status: int)
     assert exit_status([scored(FROZEN, *failures(10))] * rows, was_busy=False) == status
 
 
-def test_unhandled_outage_misses_only_if_a_post_arrives_twice() -> None:
-    lossy = scored(UNHANDLED, *failures(160))
-    repeating = scored(UNHANDLED, arrivals=Arrivals(posts=Counter({b"1": 1, b"2": 3})))
+def test_further_outage_misses_only_if_a_post_arrives_twice() -> None:
+    lossy = scored(FURTHER, *failures(160))
+    repeating = scored(FURTHER, arrivals=Arrivals(posts=Counter({b"1": 1, b"2": 3})))
 
     assert sums([lossy, repeating], "failover") == Sums(failed=0, taken=0, posts_twice=1)
     assert exit_status([lossy], was_busy=False) == 0
@@ -86,15 +86,15 @@ def test_busy_machine_or_failure_before_the_fault_allows_no_verdict() -> None:
     assert exit_status([scored(FROZEN, visit(-1, body=STANDBY))], was_busy=False) == 2
 
 
-def test_summary_has_means_by_kind_and_omits_unhandled_outages() -> None:
+def test_summary_has_means_by_kind_and_omits_further_outages() -> None:
     scores = [
         scored(FROZEN, *failures(2)),
         scored("outage 4 frozen, no check", *failures(5)),
-        scored(UNHANDLED, *failures(160)),
+        scored(FURTHER, *failures(160)),
     ]
 
     lines = report.tables(scores, ["failover"]).splitlines()
 
     assert "| Frozen | 3.5 |" in lines
     assert "| **Failed requests in all 2 outages** | **7** |" in lines
-    assert f"| {UNHANDLED} | 160/0 0.1 0.0 | - |" in lines
+    assert f"| {FURTHER} | 160/0 0.1 0.0 | - |" in lines

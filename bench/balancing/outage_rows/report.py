@@ -19,8 +19,8 @@ Outages: failed GETs/failed POSTs, seconds until service is back, and seconds un
 The target has the failed requests and the two times, and ! marks a miss."""
 HARM_LEGEND = """\
 Working pools: requests that reached the standby, and innocent requests that the pool did not serve."""
-UNHANDLED_LEGEND = """\
-Outages that Accord does not handle. They have no target, and the summary omits their failed requests."""
+FURTHER_LEGEND = """\
+Further outages. They have no target, and the summary omits their failed requests."""
 SUMMARY_LEGEND = "Summary: the mean number of failed requests in each kind of outage, and the sums."
 
 
@@ -29,9 +29,9 @@ def tables(scores: Sequence[Score], subjects: Sequence[str]) -> str:
     measured = [row for row in ROWS if any(each.row is row for each in scores)]
     outages = [row for row in measured if isinstance(row.target, Loss)]
     harm_rows = [row for row in measured if row.is_harm]
-    unhandled = [row for row in measured if row.target is None]
+    further = [row for row in measured if row.target is None]
     parts = []
-    for legend, rows in ((OUTAGES_LEGEND, outages), (HARM_LEGEND, harm_rows), (UNHANDLED_LEGEND, unhandled)):
+    for legend, rows in ((OUTAGES_LEGEND, outages), (HARM_LEGEND, harm_rows), (FURTHER_LEGEND, further)):
         if rows:
             parts += [legend, _row_table(rows, scores, subjects)]
     return "\n\n".join([*parts, SUMMARY_LEGEND, _summary(scores, subjects, len(outages), len(harm_rows))])

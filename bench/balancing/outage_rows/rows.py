@@ -49,12 +49,13 @@ class Row:
     name: str
     size: int
     fault: Fault
-    target: Loss | Harm | None = None  # An outage that Accord does not handle has none.
+    target: Loss | Harm | None = None  # The outages outside the sum have none.
     kind: Kind | None = None  # Only outages with a target have one.
     has_check: bool = True
     rate: float = RATE
     accord_settings: str = ""  # A further line for the site's table.
     expects_errors: bool = False  # In a harm row, the pool's own errors count as served.
+    grace_s: float = 0.0  # What happens this early in the fault is not counted.
 
     @property
     def is_harm(self) -> bool:
@@ -87,7 +88,7 @@ def _partial_outages() -> Iterator[Row]:
     yield Row("return in turn", 4, faults.return_in_turn, Loss(4, 2, 4), Kind.IN_TURN)
 
 
-def _unhandled_outages() -> Iterator[Row]:
+def _further_outages() -> Iterator[Row]:
     api = answering(Responses(503, path_statuses={"/": 404}))
     yield Row("3 killed, the last is full", 4, faults.overload_survivor)
     yield Row("503, but / is 404", 2, api)
@@ -118,7 +119,8 @@ def _harm_rows() -> Iterator[Row]:
     yield _harm("quiet, some errors", 1, broken_paths(500, "/bad", every_s=1.5), rate=0.4)
     yield _harm("reports and long polls", 1, faults.reports(5, 9, every_s=1), rate=0.5)
     yield _harm("one worker, 3 s reports", 1, faults.one_worker(3), rate=2)
-    yield _harm("one worker, 7 s reports", 1, faults.one_worker(7), rate=2)
+    # The first report cannot be told from a freeze, so only what follows it counts.
+    yield Row("one worker, further 7 s reports", 1, faults.one_worker(7), Harm(0, 0), rate=2, grace_s=11)
     # The killed backends may take requests with them.
     yield Row("3 of 4 killed, sorry page", 4, sorry_page, Harm(2, 2))
 
@@ -126,6 +128,6 @@ def _harm_rows() -> Iterator[Row]:
 ROWS = (
     *(row for size in (1, 2, 4) for row in _whole_pool_outages(size)),
     *_partial_outages(),
-    *_unhandled_outages(),
+    *_further_outages(),
     *_harm_rows(),
 )

@@ -104,7 +104,10 @@ class Testbed:
 
         fault_at = monotonic()
         fault = asyncio.create_task(row.fault(site))
-        await asyncio.sleep(FAULT_S)
+        if row.grace_s:
+            await asyncio.sleep(row.grace_s)
+            site.arrivals.at_standby = 0
+        await asyncio.sleep(FAULT_S - row.grace_s)
         if not fault.cancel():
             fault.result()  # If the fault has raised an exception, the row measured nothing.
 
@@ -113,7 +116,8 @@ class Testbed:
         await asyncio.sleep(AFTER_REPAIR_S)
         traffic.cancel()
         await site.clients.finish()
-        return score(row, subject, Recording(site.clients.visits, site.arrivals, fault_at, repaired_at))
+        visits = [each for each in site.clients.visits if not 0 <= each.began - fault_at < row.grace_s]
+        return score(row, subject, Recording(visits, site.arrivals, fault_at, repaired_at))
 
 
 async def _wait_for_pool(name: str, proxy: Program, site: Site) -> None:
