@@ -58,6 +58,7 @@ def evidence_after(history: str) -> tuple[PageEvidence, float, float]:
         ("+only" + " -only" * (ERRORS - 1), False),
         ("+only" + " -only" * ERRORS, True),
         ("-cart " * ERRORS, True),  # The level has never worked.
+        ("+ +only" + " -only" * ERRORS, True),  # The probes ask for `/`.
         ("+rare later +only" + " -only" * ERRORS, True),
     ],
 )
@@ -65,6 +66,13 @@ def test_only_pages_that_used_to_work_show_a_failure(history: str, expected: boo
     evidence, served_at, now = evidence_after(history)
 
     assert evidence.shows_failure(ERRORS, served_at, now) is expected
+
+
+def test_a_page_that_clients_do_not_ask_for_is_left_to_its_probe() -> None:
+    evidence, served_at, now = evidence_after("+cart +news" + " -cart" * ERRORS)
+    evidence.probed = {(b"a", "/news")}
+
+    assert evidence.shows_failure(ERRORS, served_at, now)
 
 
 def test_one_page_on_two_hosts_is_one_page() -> None:

@@ -29,9 +29,15 @@ class _History:
 
 
 class PageEvidence:
-    """The pages that have worked, and the current run of failures, which ends when a request is served."""
+    """
+    The pages that have worked, and the current run of failures, which ends when a request is served.
+
+    Attributes:
+        probed: The pages for which a comparison asks besides `/`. The caller sets them.
+    """
 
     def __init__(self) -> None:
+        self.probed: set[Page] = set()
         self._pages: dict[Page, _History] = {}  # The one that has worked last is last.
         self._run_began_at = -inf
         self._run_length = 0
@@ -98,8 +104,9 @@ class PageEvidence:
     def _is_enough(self, pages: set[Page], is_long_run: bool, now: float) -> bool:
         if len({pattern for _, pattern in pages if pattern != HOME}) >= PAGES_NEEDED:
             return True
-        # A site with a single page, or one that has never worked, has no further evidence to give.
-        return is_long_run and not self._has_working_page(pages, now)
+        # Clients may ask for a single page. Any other must then have been tried, or be left to the probes.
+        homes = {(host, HOME) for host, _ in pages}
+        return is_long_run and not self._has_working_page(pages | homes | self.probed, now)
 
     def _has_working_page(self, excluded: set[Page], now: float) -> bool:
         for page, history in reversed(self._pages.items()):

@@ -28,10 +28,11 @@ def report_response(
 ) -> None:
     """Report a response that is no failure."""
     watch, is_served = upstream.watch, status < LOWEST_STATUS
-    if watch is not None:
-        watch.record_answer(upstream, endpoint, started, now, is_served=is_served)
-        if is_served:
-            watch.record_page(request, first_byte_s, now)
+    if watch is None or not watch.concerns(endpoint):
+        return
+    watch.record_answer(upstream, started, now, is_served=is_served)
+    if is_served:
+        watch.record_page(request, first_byte_s, now)
 
 
 def report_error_status(
@@ -58,8 +59,8 @@ def report_level_failure(
         return
     if cause in CONNECT_CAUSES:
         watch.record_connect_failure(request)
-    else:
-        watch.record_failure(upstream, request, endpoint, now)
+    elif watch.concerns(endpoint) and endpoint.ejection is None:
+        watch.record_failure(upstream, request, now)
 
 
 def home_path(head: RequestHead, policy: Upstream) -> bytes:

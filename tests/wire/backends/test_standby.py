@@ -2,6 +2,7 @@
 
 import re
 import socket
+import struct
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -216,6 +217,33 @@ def test_a_get_that_fails_during_the_comparison_is_saved(stack: ExitStack, kind:
         assert [answer_of(each) for each in clients] == ["200 standby"] * 2
 
 
+@pytest.mark.parametrize("path", ["/", "/cart"])
+def test_a_pool_is_left_although_clients_ask_for_only_one_of_its_pages(path: str) -> None:
+    with site_with("failover") as site:
+        site.warm_up(["/", *PAGES])
+        site.pool.answer(503)
+
+        until(lambda: site.ask(path, "POST") == "200 standby", "the move")
+
+
+def test_a_frozen_pool_is_left_although_its_only_client_sends_one_request_at_a_time(stack: ExitStack) -> None:
+    with site_with("failover") as site:
+        site.warm_up()
+        site.pool.answer(FROZEN)
+        pages = cycle(PAGES)
+
+        def has_stalled() -> bool:
+            with site.send(stack, next(pages)) as client:
+                until(lambda: site.upstream.active, "the request")
+                site.proxy.await_ticks(1)
+                client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            until(lambda: not site.upstream.active or site.pool.probes, "the client's departure")
+            return bool(site.pool.probes)
+
+        until(has_stalled, "a probe")
+        until(site.has_left, "the move")
+
+
 def test_a_pool_that_proves_to_be_only_busy_keeps_its_held_requests(stack: ExitStack) -> None:
     with site_with("failover") as site:
         site.warm_up()
@@ -376,6 +404,17 @@ def test_pages_that_never_worked_cause_no_probe() -> None:
 
         assert {site.ask(path) for path in ("/", "/bad", "/worse") * 9} == {"500 pool"}
         assert site.standby.probes == []
+
+
+def test_a_page_that_only_a_backup_has_served_is_no_evidence() -> None:
+    with site_with("backup", replace(POOL, retries=Retries(statuses=(500,)))) as site:
+        site.warm_up(PAGES, "Cookie: a=b")
+        site.pool.answer(500)
+
+        for path in ("/bad", "/worse") * 3:
+            until(lambda: monotonic() > site.upstream.watch._next_sample_at, "the next sample")
+            assert site.ask(path) == "200 standby"
+        assert site.pool.probes == []
 
 
 def test_one_broken_host_beside_a_quiet_one() -> None:
