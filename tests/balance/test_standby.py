@@ -13,7 +13,7 @@ from lb.balance.outlier import INCONCLUSIVE, PASSED, REJECTED, ROUNDS, STATUS, T
 from lb.balance.record_table import RECORD_WORDS, Words
 from lb.balance.standby import patience
 from lb.balance.standby.comparison import ROUNDS_MAX, UNCONFIRMED_HOLD_S, Comparison, LevelFacts, Phase
-from lb.balance.standby.evidence import PAGES_MAX, RECENT_S, PageEvidence
+from lb.balance.standby.evidence import PAGES_MAX, RECENT_S, PageEvidence, Visit
 from lb.balance.standby.known_pages import KNOWN_PAGES_MAX, MEMORY_S, RENEW_S, KnownPages
 from lb.balance.standby.patience import SILENCE_S_MAX, SILENCE_S_MIN, STEP_S_MIN, Patience
 from lb.balance.standby.returning import ANY_TRIAL_S, TrialRisk, is_trial_due, take_probe_turn
@@ -29,6 +29,11 @@ def words() -> Words:
 # --- Evidence ---
 
 
+def visit_of(name: str, host: bytes = b"a") -> Visit:
+    """A name in capitals is a request with credentials."""
+    return Visit((host, "/" + name), has_credentials=name.isupper())
+
+
 def evidence_after(history: str) -> tuple[PageEvidence, float, float]:
     """Play words such as `+cart` for a success and `-cart` for a failure. `+` alone is the home page."""
     evidence, served_at, now = PageEvidence(), 0.0, START
@@ -37,10 +42,10 @@ def evidence_after(history: str) -> tuple[PageEvidence, float, float]:
         if word == "later":
             now += RECENT_S
         elif word[0] == "+":
-            evidence.record_success((b"a", "/" + word[1:]), now)
+            evidence.record_success(visit_of(word[1:]), now)
             served_at = now
         else:
-            evidence.record_failure((b"a", "/" + word[1:]), served_at, now)
+            evidence.record_failure(visit_of(word[1:]), served_at, now)
     return evidence, served_at, now
 
 
@@ -59,6 +64,9 @@ def evidence_after(history: str) -> tuple[PageEvidence, float, float]:
         ("+only" + " -only" * ERRORS, True),
         ("-cart " * ERRORS, True),  # The level has never worked.
         ("+ +only" + " -only" * ERRORS, True),  # The probes ask for `/`.
+        ("+cart +news +APP -cart -news", False),  # The users who are logged in may still be served.
+        ("+cart +news +APP -cart -APP", True),
+        ("+cart +news +APP later -cart -news", True),
         ("+rare later +only" + " -only" * ERRORS, True),
     ],
 )
@@ -78,10 +86,10 @@ def test_a_page_that_clients_do_not_ask_for_is_left_to_its_probe() -> None:
 def test_one_page_on_two_hosts_is_one_page() -> None:
     evidence = PageEvidence()
     for page in ((b"a", "/cart"), (b"b", "/cart"), (b"a", "/news")):
-        evidence.record_success(page, START)
+        evidence.record_success(Visit(page), START)
 
-    assert evidence.record_failure((b"a", "/cart"), START, START + 1)
-    assert evidence.record_failure((b"b", "/cart"), START, START + 1)
+    assert evidence.record_failure(visit_of("cart"), START, START + 1)
+    assert evidence.record_failure(visit_of("cart", b"b"), START, START + 1)
     assert not evidence.shows_failure(ERRORS, START, START + 1)
 
 
@@ -94,10 +102,10 @@ def test_unknown_pages_count_once_the_table_is_full() -> None:
 
 def test_the_pages_of_a_level_that_was_left_count_again_in_its_next_outage() -> None:
     evidence, _, now = evidence_after("+cart +news -cart -news")
-    evidence.forgive()
+    evidence.end_run(forgives=True)
 
     assert not evidence.shows_failure(ERRORS, now, now)
-    assert evidence.record_failure((b"a", "/cart"), now, now + 1)
+    assert evidence.record_failure(visit_of("cart"), now, now + 1)
 
 
 @pytest.mark.parametrize(
@@ -106,7 +114,7 @@ def test_the_pages_of_a_level_that_was_left_count_again_in_its_next_outage() -> 
 )
 def test_only_pages_that_used_to_work_show_a_silence(unanswered: str, expected: bool) -> None:
     evidence, _, now = evidence_after("+cart +news")
-    pages = [(b"a", "/" + name) for name in unanswered.split()]
+    pages = [visit_of(name) for name in unanswered.split()]
 
     assert evidence.shows_silence(pages, ERRORS, now) is expected
 
@@ -267,6 +275,7 @@ def test_a_level_that_fails_every_round_between_two_passes_of_the_standby_is_lef
         pytest.param(lambda name, *_: REJECTED if name == "b" else STATUS, PASSED, id="an API's survivor"),
         pytest.param(lambda _, page, __: STATUS if page is HOME else PASSED, PASSED, id="only / is broken"),
         pytest.param(lambda _, __, at: STATUS if at < 0.4 else PASSED, PASSED, id="a brief failure"),
+        pytest.param(lambda _, page, __: STATUS if page is HOME else REJECTED, PASSED, id="another host"),
         pytest.param(REJECTED, PASSED, id="everything needs a login"),
         pytest.param(
             lambda _, page, __: REJECTED if page is HOME else STATUS,
@@ -294,6 +303,10 @@ def test_probes_alone_leave_no_level_and_held_requests_go_on_one_by_one() -> Non
 
     assert (outcome.phase, outcome.probes.count(("b", "/"))) == (Phase.KEEP, ROUNDS_MAX)
     assert 1 < outcome.released < ROUNDS_MAX
+
+
+def test_one_request_tests_a_level_whose_home_page_is_slow() -> None:
+    assert compare(HANGS).released == 1
 
 
 def test_a_frozen_standby_does_not_prolong_the_hold() -> None:
@@ -372,6 +385,8 @@ def test_every_comparison_ends_and_no_level_is_left_after_passing_a_probe(seed: 
         (TrialRisk.UNLESS_STATUS, STATUS, 0.5, False),
         (TrialRisk.UNLESS_STATUS, STATUS, 1.5, True),
         (TrialRisk.UNLESS_STATUS, TIMEOUT, ANY_TRIAL_S - 1, False),
+        (TrialRisk.PROMISING, STATUS, 0.0, True),
+        (TrialRisk.PROMISING, TIMEOUT, 1.5, False),
         (TrialRisk.ALL, STATUS, ANY_TRIAL_S - 1, False),
         (TrialRisk.ALL, TIMEOUT, ANY_TRIAL_S, True),
     ],

@@ -7,7 +7,7 @@ Compares a level that seems to serve nothing with its standby.
     PAUSE     A level that sheds load gets the time to complete a request, before the next round.
     CONFIRM   The standby is asked again, because the start of a common problem looks like a difference.
 
-Any success keeps the level, and so does a probe without a clear result, such as a 503 with `Retry-After`.
+Any success keeps the level, and so does a probe that gets a 404, or a 503 with `Retry-After`.
 An outage begins with requests in flight, so the response to an older request only postpones the verdict.
 New requests are held meanwhile, so the verdict costs no requests, and need not be hasty.
 """
@@ -27,6 +27,7 @@ WITNESSES_MAX: Final = 2  # The endpoints of each later level that are probed.
 ROUNDS_MAX: Final = 8  # If the clients' requests have given no evidence by then, the level is kept.
 UNCONFIRMED_HOLD_S: Final = 1.0  # After an error, requests are held for this long without a working standby.
 FIRST_RELEASE_STEPS: Final = 2  # Until then, requests that a retry can save may provide the evidence.
+_NO_FAILURES: Final = (PASSED, REJECTED, INCONCLUSIVE)
 
 
 class Phase(Enum):
@@ -69,7 +70,7 @@ class LevelFacts(NamedTuple):
     answered_at: float  # When the level last gave a response that is no failure.
     served_at: float  # When the latest request started that it has served.
     has_failed: bool  # See `PageEvidence.shows_failure`.
-    is_busy: bool  # The level has requests in flight, apart from streams and very old ones.
+    is_busy: bool  # The level has requests in flight.
 
 
 class Comparison[E, P: ProbedPage]:
@@ -125,8 +126,13 @@ class Comparison[E, P: ProbedPage]:
 
     def take_release(self, facts: LevelFacts, now: float) -> bool:
         """Whether one held request must go on now, because only requests can provide the missing evidence."""
-        due_at = self._doubted_at + (FIRST_RELEASE_STEPS + self._released) * self._patience.step_s
-        is_due = now >= due_at and not (facts.has_failed or self._is_stall)
+        steps = FIRST_RELEASE_STEPS + self._released
+        is_needed = not facts.has_failed
+        if (
+            self.is_silent and not self._released
+        ):  # `/` may always be slow, and no other request gets through.
+            steps, is_needed = 1, True
+        is_due = is_needed and not self._is_stall and now >= self._doubted_at + steps * self._patience.step_s
         self._released += is_due
         return is_due
 
@@ -146,18 +152,13 @@ class Comparison[E, P: ProbedPage]:
     def _continue(self, facts: LevelFacts, now: float) -> list[Question[E, P]]:
         if self.phase is Phase.FIRST:
             return self._after_first(facts, now)
-        if any(map(self._acquits, self._level_questions)):
+        if any(each.result in _NO_FAILURES for each in self._level_questions):
             return self._decide(Phase.KEEP)
         if self.phase is Phase.ROUND:
             return self._after_round(facts, now)
         if self.phase is Phase.PAUSE:
             return self._ask_members(now) if now >= self._asked_at + self._patience.step_s else []
         return self._after_witnesses(now)
-
-    def _acquits(self, question: Question[E, P]) -> bool:
-        # If the page that decides gets a 404 on any endpoint, that endpoint differs from the failing ones.
-        is_decisive = question.page is self.page
-        return question.result in (PASSED, INCONCLUSIVE) or (question.result == REJECTED and is_decisive)
 
     def _after_first(self, facts: LevelFacts, now: float) -> list[Question[E, P]]:
         (first,) = self._batch
@@ -171,7 +172,7 @@ class Comparison[E, P: ProbedPage]:
                 self.page = page
                 return self._ask_level(Phase.FIRST, [Question(first.endpoint, page)], now)
         # Whatever the result, a level that answers promptly has not stalled.
-        if self._acquits(first) or (self._is_stall and not facts.has_failed):
+        if first.result in _NO_FAILURES or (self._is_stall and not facts.has_failed):
             return self._decide(Phase.KEEP)
         return self._ask_witnesses(Phase.WITNESS, now)
 

@@ -8,23 +8,30 @@ worked again.
 
 from collections.abc import Collection
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 PAGES_MAX: Final = 256
 STRANGERS_MAX: Final = 16  # The failed pages of a run that have never worked.
 PAGES_NEEDED: Final = 2  # These come in addition to `/`, for which the probes ask.
 RECENT_S: Final = 300.0  # For this long, a page that has worked is assumed to work still.
+LOGIN_RECENT_S: Final = 30.0  # The same for all requests with credentials, which no probe can imitate.
 HOME: Final = "/"
 
 type Page = tuple[bytes, str]  # A host, and a pattern that similar paths share.
 
 
-class _History:
-    """The successes of one page."""
+class Visit(NamedTuple):
+    """A request, as far as it is evidence."""
 
-    def __init__(self) -> None:
-        self.successes = 0
-        self.worked_at = 0.0
+    page: Page
+    has_credentials: bool = False
+
+
+class _History:
+    """When a page last worked, and whether it has failed since."""
+
+    def __init__(self, now: float) -> None:
+        self.worked_at = now
         self.has_failed_since = False
 
 
@@ -39,22 +46,24 @@ class PageEvidence:
     def __init__(self) -> None:
         self.probed: set[Page] = set()
         self._pages: dict[Page, _History] = {}  # The one that has worked last is last.
+        self._login_worked_at = -inf
         self._run_began_at = -inf
         self._run_length = 0
+        self._run_has_login = False
         self._failed: set[Page] = set()  # The pages of the run that had worked until then.
         self._strangers: set[Page] = set()
 
-    def record_success(self, page: Page, now: float) -> int:
-        """Note that a page works, and return how often that has been recorded."""
-        history = self._pages.pop(page, None) or _History()
-        history.successes += 1
-        history.worked_at, history.has_failed_since = now, False
-        self._pages[page] = history
+    def record_success(self, visit: Visit, now: float) -> float:
+        """Note that a page works, and return the seconds since it last did, which may be infinite."""
+        earlier = self._pages.pop(visit.page, None)
+        self._pages[visit.page] = _History(now)
         if len(self._pages) > PAGES_MAX:
             del self._pages[next(iter(self._pages))]
-        return history.successes
+        if visit.has_credentials:
+            self._login_worked_at = now
+        return inf if earlier is None else now - earlier.worked_at
 
-    def record_failure(self, page: Page, served_at: float, now: float) -> bool:
+    def record_failure(self, visit: Visit, served_at: float, now: float) -> bool:
         """
         Count a failed request, and return whether its page had worked until now.
 
@@ -64,42 +73,59 @@ class PageEvidence:
         if served_at > self._run_began_at:
             self._start_run(now)
         self._run_length += 1
+        self._run_has_login = self._run_has_login or visit.has_credentials
+        if visit.page not in self._pages and len(self._strangers) < STRANGERS_MAX:
+            self._strangers.add(visit.page)
+        has_worked = self.take_working(visit.page)
+        if has_worked and len(self._failed) < PAGES_MAX:
+            self._failed.add(visit.page)
+        return has_worked
+
+    def take_working(self, page: Page) -> bool:
+        """Return whether a page has not failed since it worked. It counts as failed until it works again."""
         history = self._pages.get(page)
-        if history is None:
-            if len(self._strangers) < STRANGERS_MAX:
-                self._strangers.add(page)
-            return False
-        if history.has_failed_since:
+        if history is None or history.has_failed_since:
             return False
         history.has_failed_since = True
-        if len(self._failed) < PAGES_MAX:
-            self._failed.add(page)
         return True
 
-    def forgive(self) -> None:
-        """Forget all failures, because they were the level's fault and not that of the pages."""
-        for history in self._pages.values():
-            history.has_failed_since = False
+    def has_worked(self, page: Page) -> bool:
+        """Whether a page is known to have worked at some time."""
+        return page in self._pages
+
+    def failing_hosts(self) -> set[bytes]:
+        """Return the hosts on which pages have stopped working in the current run."""
+        return {host for host, _ in self._failed}
+
+    def end_run(self, *, forgives: bool) -> None:
+        """End the run of failures. With `forgives`, they were the level's fault, and not the pages'."""
         self._start_run(-inf)
+        for history in self._pages.values() if forgives else ():
+            history.has_failed_since = False
 
     def _start_run(self, now: float) -> None:
-        self._run_began_at, self._run_length = now, 0
+        self._run_began_at, self._run_length, self._run_has_login = now, 0, False
         self._failed.clear()
         self._strangers.clear()
 
     def shows_failure(self, errors: int, served_at: float, now: float) -> bool:
         """Whether the current run of failures points to the level. `errors` is `outlier.errors`."""
-        if served_at > self._run_began_at:
+        if served_at > self._run_began_at or not (self._run_has_login or self._lacks_logins(now)):
             return False
         # If a site has more pages than the table holds, most of its ordinary requests are for unknown ones.
         if len(self._pages) == PAGES_MAX and len(self._strangers) >= min(errors, STRANGERS_MAX):
             return True
         return self._is_enough(self._failed, self._run_length >= errors, now)
 
-    def shows_silence(self, unanswered: Collection[Page], errors: int, now: float) -> bool:
-        """Whether it points to the level that the requests for these pages have no answer."""
-        known = {page for page in unanswered if page in self._pages}
+    def shows_silence(self, unanswered: Collection[Visit], errors: int, now: float) -> bool:
+        """Whether it points to the level that these requests have no answer."""
+        if not (any(each.has_credentials for each in unanswered) or self._lacks_logins(now)):
+            return False
+        known = {each.page for each in unanswered if each.page in self._pages}
         return self._is_enough(known, len(unanswered) >= errors, now)
+
+    def _lacks_logins(self, now: float) -> bool:
+        return now >= self._login_worked_at + LOGIN_RECENT_S
 
     def _is_enough(self, pages: set[Page], is_long_run: bool, now: float) -> bool:
         if len({pattern for _, pattern in pages if pattern != HOME}) >= PAGES_NEEDED:

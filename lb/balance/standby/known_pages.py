@@ -12,7 +12,8 @@ from math import inf
 from typing import Final
 
 KNOWN_PAGES_MAX: Final = 6
-SUCCESSES_MIN: Final = 2  # A URL that was used only once may be a link that does something.
+# A probe repeats a page only if clients fetch it this often. A rare GET may be a link or a job that acts.
+FREQUENT_S: Final = 10.0
 RENEW_S: Final = 60.0  # A probe has the settings of its route, which a reload may have changed.
 REPLACE_S: Final = 1.0  # The minimum interval between two replacements in a full table.
 MEMORY_S: Final = 3600.0

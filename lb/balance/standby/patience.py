@@ -27,6 +27,7 @@ SILENCE_S_MAX: Final = 60.0
 SILENCE_STEPS: Final = 4.0
 BUSY_MARGIN: Final = 1.5  # The next report may take longer than the last one.
 BUSY_MEMORY_S: Final = 8 * 86_400.0  # This covers a weekly job.
+LONGEST_FADE: Final = 0.9  # What remains of the longest duration after each shorter one.
 USUAL_GAIN: Final = 1 / 8  # The weight of a sample in the usual response time.
 
 
@@ -41,6 +42,17 @@ def next_usual_s(usual_s: float, sample_s: float) -> float:
     """Include a page's response time in their geometric mean, which is 0 before the first one."""
     sample_s += FLOOR_S
     return exp(log(usual_s) + USUAL_GAIN * log(sample_s / usual_s)) if usual_s else sample_s
+
+
+def next_longest_s(longest_s: float, sample_s: float) -> float:
+    """Include a response's duration in the fading maximum of the recent ones."""
+    return max(min(sample_s, SILENCE_S_MAX), LONGEST_FADE * longest_s)
+
+
+def may_be_shedding(level: Words, longest_s: float, now: float) -> bool:
+    """Whether a 503 from an endpoint with other requests in flight may only mean that it is full."""
+    answered_at: float = level[LEVEL_ANSWERED_AT]
+    return longest_s > STEP_S_MIN and now < answered_at + BUSY_MARGIN * longest_s
 
 
 def step_for(usual_s: float) -> float:

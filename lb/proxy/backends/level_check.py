@@ -9,7 +9,7 @@ from math import inf
 from time import monotonic
 from typing import Final
 
-from lb.balance.load_figures import ACTIVE, LEVEL_ANSWERED_AT, LEVEL_SERVED_AT
+from lb.balance.load_figures import ACTIVE, LASTING, LEVEL_ANSWERED_AT, LEVEL_SERVED_AT
 from lb.balance.standby.comparison import (
     MEMBERS_MAX,
     WITNESSES_MAX,
@@ -99,7 +99,7 @@ class LevelCheck:
             answered_at=self._upstream.load.words[LEVEL_ANSWERED_AT],
             served_at=self._upstream.load.words[LEVEL_SERVED_AT],
             has_failed=self._has_failed(now),
-            is_busy=any(live.load.words[ACTIVE] > 0 for _, live in self._members),
+            is_busy=any(live.load.words[ACTIVE] + live.load.words[LASTING] > 0 for _, live in self._members),
         )
 
     def _on_result(self, question: Question[_Target, PageProbe], result: str) -> None:

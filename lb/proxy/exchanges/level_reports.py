@@ -7,11 +7,11 @@ in seconds.
 
 from lb.balance.failure_attribution import LOWEST_STATUS
 from lb.balance.outlier import CONNECT_CAUSES, STATUS
-from lb.http.long_lived import is_long_poll
 from lb.http.message import RequestHead, ResponseHead, header_values
 from lb.http2 import grpc
 from lb.model import Upstream
 from lb.net.tls import HTTP2
+from lb.proxy.backends.attempts import Attempts
 from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.level_watch import WatchedRequest
 from lb.proxy.backends.upstream import LiveUpstream
@@ -20,33 +20,34 @@ from lb.proxy.backends.upstream import LiveUpstream
 def report_response(
     request: WatchedRequest,
     upstream: LiveUpstream,
-    endpoint: LiveEndpoint,
+    attempts: Attempts,
     status: int,
-    started: float,
     first_byte_s: float,
     now: float,
 ) -> None:
-    """Report a response that is no failure."""
-    watch, is_served = upstream.watch, status < LOWEST_STATUS
-    if watch is None or not watch.concerns(endpoint):
+    """Report a response to the attempt in progress that is no failure."""
+    watch, endpoint, is_served = upstream.watch, attempts.endpoint, status < LOWEST_STATUS
+    if watch is None or endpoint is None or not watch.concerns(endpoint):
         return
-    watch.record_answer(upstream, started, now, is_served=is_served)
+    watch.record_answer(
+        upstream, attempts.started, now, is_served=is_served, is_stream=attempts.is_stream_open
+    )
     if is_served:
         watch.record_page(request, first_byte_s, now)
+        if endpoint.ejection is not None and attempts.started >= endpoint.ejection.since:
+            watch.record_passed_trial()
 
 
 def report_error_status(
-    request: WatchedRequest,
-    upstream: LiveUpstream,
-    endpoint: LiveEndpoint,
-    head: ResponseHead,
-    started: float,
-    now: float,
+    request: WatchedRequest, upstream: LiveUpstream, attempts: Attempts, head: ResponseHead, now: float
 ) -> None:
-    """Report a status in `outlier.statuses`."""
+    """Report a response to the attempt in progress whose status is in `outlier.statuses`."""
+    watch, endpoint = upstream.watch, attempts.endpoint
+    if watch is None or endpoint is None:
+        return
     if is_deliberate(head):
-        report_response(request, upstream, endpoint, head.status, started, 0.0, now)
-    else:
+        report_response(request, upstream, attempts, head.status, 0.0, now)
+    elif head.status != 503 or not watch.may_be_full(upstream, endpoint, now):
         report_level_failure(request, upstream, endpoint, STATUS, now)
 
 
@@ -67,15 +68,6 @@ def home_path(head: RequestHead, policy: Upstream) -> bytes:
     """Return the path that a probe asks for in place of this request. A gRPC server has no `/`."""
     is_call = policy.protocol == HTTP2 and head.fields.te == b"trailers" and grpc.is_grpc(head)
     return grpc.HEALTH_CHECK if is_call else b"/"
-
-
-def is_plain_visit(head: RequestHead) -> bool:
-    """Whether a request is one that any crawler might send, so that a probe may repeat it."""
-    lines = head.fields.forwarded
-    has_credentials = bool(header_values(lines, b"cookie") or header_values(lines, b"authorization"))
-    return (
-        head.method == b"GET" and b"?" not in head.target and not has_credentials and not is_long_poll(head)
-    )
 
 
 def is_deliberate(head: ResponseHead) -> bool:

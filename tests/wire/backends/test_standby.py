@@ -311,14 +311,20 @@ def test_an_api_without_a_home_page_is_left_and_returns_by_a_page_that_has_worke
 
 @pytest.mark.parametrize(
     ("path", "field"),
-    [("/cart?id=1", "X: y"), ("/cart", "Cookie: a=b"), ("/cart", "Authorization: Bearer a")],
+    [
+        ("/cart?id=1", "Accept: */*"),
+        ("/confirm/1234", "Accept: */*"),
+        ("/cart", "Cookie: a=b"),
+        ("/cart", "Authorization: Bearer a"),
+        ("/cart", "X-Api-Key: a"),
+    ],
 )
-def test_a_probe_repeats_no_request_with_a_query_or_credentials(path: str, field: str) -> None:
+def test_a_probe_repeats_no_request_with_a_query_an_identifier_or_credentials(path: str, field: str) -> None:
     with site_with("failover") as site:
         site.warm_up([path], field)
         site.pool.answer(503)
 
-        site.visit_until_left()
+        until(lambda: site.ask(path, "GET", field) == "200 standby", "the move")
 
         assert {path_of(each) for each in site.pool.probes + site.standby.probes} == {"/"}
 
@@ -399,7 +405,7 @@ def test_a_broken_home_page_and_broken_pages_beside_a_working_one(kind: str) -> 
 
 def test_pages_that_never_worked_cause_no_probe() -> None:
     with site_with("failover") as site:
-        site.warm_up()
+        site.warm_up(PAGES, "X-Key: a")
         site.pool.answer(500)
 
         assert {site.ask(path) for path in ("/", "/bad", "/worse") * 9} == {"500 pool"}
@@ -408,7 +414,7 @@ def test_pages_that_never_worked_cause_no_probe() -> None:
 
 def test_a_page_that_only_a_backup_has_served_is_no_evidence() -> None:
     with site_with("backup", replace(POOL, retries=Retries(statuses=(500,)))) as site:
-        site.warm_up(PAGES, "Cookie: a=b")
+        site.warm_up(PAGES, "X-Key: a")
         site.pool.answer(500)
 
         for path in ("/bad", "/worse") * 3:
@@ -417,13 +423,30 @@ def test_a_page_that_only_a_backup_has_served_is_no_evidence() -> None:
         assert site.pool.probes == []
 
 
-def test_one_broken_host_beside_a_quiet_one() -> None:
+@pytest.mark.parametrize("home_status", [200, 404])
+def test_one_broken_host_beside_a_quiet_one(home_status: int) -> None:
     with site_with("failover") as site:
-        site.warm_up(["/inbox"], "Cookie: a=b", host="quiet")
+        site.warm_up(["/inbox"], "X-Key: a", host="quiet")
         site.warm_up()
-        site.pool.answer(lambda request: 200 if re.search(rb"(?i)host: quiet", request) else 500)
+        site.pool.answer(lambda request: home_status if re.search(rb"(?i)host: quiet", request) else 500)
 
         site.visit_for_probes(PAGES)
+
+
+def test_a_pool_that_sheds_load_beside_slow_requests(stack: ExitStack) -> None:
+    with site_with("failover", replace(POOL, balance="round_robin")) as site:
+        site.warm_up()
+        site.pool.answer(lambda request: FROZEN if path_of(request) == "/slow" else 200)
+        slow = [site.send(stack, "/slow") for _ in range(4)]
+        site.proxy.await_ticks(8)
+        first = next(each for each in site.pool.visits if path_of(each) == "/slow")
+        site.pool.answer(lambda each: 200 if each is first else FROZEN if path_of(each) == "/slow" else 503)
+        until(lambda: site.upstream.active == 3, "the end of one slow request")
+
+        assert {site.ask(path) for path in PAGES * 3} == {"503 pool"}
+        assert site.standby.probes == []
+        site.pool.answer(200)
+        assert {answer_of(each) for each in slow} == {"200 pool"}
 
 
 @both_kinds
@@ -527,6 +550,41 @@ def test_a_listed_status_gets_one_attempt_on_the_standby(kind: str) -> None:
 
         assert [site.ask("/cart"), site.ask("/cart", "POST")] == ["200 standby", "503 pool"]
         assert len(site.pool.visits) == 3
+
+
+@pytest.mark.parametrize(("status", "fields"), [(404, ()), (503, (b"Retry-After: 600",))])
+def test_a_listed_status_that_is_no_outage_gets_none(status: int, fields: tuple[bytes, ...]) -> None:
+    with site_with("failover", replace(POOL, retries=Retries(statuses=(status,)))) as site:
+        site.pool.fields = fields
+        site.pool.answer(status)
+
+        assert site.ask("/cart", "PUT") == f"{status} pool"
+
+
+def test_a_restarted_backend_returns_although_its_home_page_always_fails(stack: ExitStack) -> None:
+    with site_with("failover") as site:
+        site.pool.answer(lambda request: CLOSED if path_of(request) == "/" else 200)
+        site.tiers.set_down("a", "b", ejection=Ejection(monotonic(), monotonic(), 1, "connect", 0))
+        until(lambda: site.upstream.trials, "the end of the pause")
+
+        assert site.ask("/cart", "POST") == "200 standby"
+        until(lambda: not site.has_left(), "the return")
+
+
+def test_a_page_that_has_not_failed_tries_the_pool_before_the_standby() -> None:
+    with site_with("failover") as site:
+        site.warm_up([*PAGES, "/inbox"], "X-Key: a")
+        site.pool.answer(lambda request: 200 if path_of(request) == "/inbox" else 500)
+        site.visit_until_left()
+        seen = len(site.pool.visits)
+        until(lambda: site.ask("/never") and len(site.pool.visits) > seen, "a failed trial")
+        until(lambda: site.upstream.trials, "the next tick")
+
+        assert site.ask("/inbox") == "200 pool"
+
+        until(lambda: not site.has_left(), "the return")
+        site.standby.probes.clear()
+        assert {site.ask("/cart"), site.ask("/news")} == {"500 pool"}
 
 
 def test_a_queue_moves_in_portions_and_only_while_the_standby_has_room(stack: ExitStack) -> None:
