@@ -1,7 +1,7 @@
 """The rules for leaving a level: its evidence, its patience, the comparison and the return."""
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import inf
 
@@ -13,13 +13,14 @@ from lb.balance.outlier import INCONCLUSIVE, PASSED, REJECTED, ROUNDS, STATUS, T
 from lb.balance.record_table import RECORD_WORDS, Words
 from lb.balance.standby import patience
 from lb.balance.standby.comparison import ROUNDS_MAX, UNCONFIRMED_HOLD_S, Comparison, LevelFacts, Phase
-from lb.balance.standby.evidence import PAGES_MAX, RECENT_S, PageEvidence, Visit
+from lb.balance.standby.evidence import RECENT_S, RECENT_SUCCESSES, PageEvidence, Visit
 from lb.balance.standby.known_pages import KNOWN_PAGES_MAX, MEMORY_S, RENEW_S, KnownPages
 from lb.balance.standby.patience import SILENCE_S_MAX, SILENCE_S_MIN, STEP_S_MIN, Patience
 from lb.balance.standby.returning import ANY_TRIAL_S, TrialRisk, is_trial_due, take_probe_turn
 
 ERRORS = 5
 START = 1000.0
+SHORTEST = Patience(STEP_S_MIN, SILENCE_S_MIN, SILENCE_S_MIN)
 
 
 def words() -> Words:
@@ -67,6 +68,8 @@ def evidence_after(history: str) -> tuple[PageEvidence, float, float]:
         ("+cart +news +APP -cart -news", False),  # The users who are logged in may still be served.
         ("+cart +news +APP -cart -APP", True),
         ("+cart +news +APP later -cart -news", True),
+        ("+rare" + " +only" * RECENT_SUCCESSES + " -only" * ERRORS, True),
+        ("+rare" + " +only" * 9 + " -only" * ERRORS, False),
         ("+rare later +only" + " -only" * ERRORS, True),
     ],
 )
@@ -93,8 +96,8 @@ def test_one_page_on_two_hosts_is_one_page() -> None:
     assert not evidence.shows_failure(ERRORS, START, START + 1)
 
 
-def test_unknown_pages_count_once_the_table_is_full() -> None:
-    known = " ".join(f"+known{number}" for number in range(PAGES_MAX + 9))
+def test_unknown_pages_count_on_a_site_whose_urls_hardly_repeat() -> None:
+    known = " ".join(f"+known{number}" for number in range(20))
     evidence, served_at, now = evidence_after(known + "".join(f" -new{each}" for each in range(ERRORS)))
 
     assert evidence.shows_failure(ERRORS, served_at, now)
@@ -133,7 +136,7 @@ def test_no_order_of_requests_turns_the_home_page_and_one_other_into_evidence(se
 
 
 def silence_s(level: Words, now: float, usual_s: float = 0.0, timeout_s: float = inf) -> float:
-    return patience.patience_for(level, usual_s, timeout_s, now).silence_s
+    return patience.patience_for(level, usual_s, 0.0, timeout_s, now).silence_s
 
 
 def test_a_level_that_proves_to_be_only_busy_gets_longer_for_a_time() -> None:
@@ -157,8 +160,8 @@ def test_a_slow_response_proves_nothing_unless_a_probe_stalled_meanwhile(
 
 
 def test_slow_applications_get_longer_up_to_their_timeout() -> None:
-    assert patience.patience_for(words(), 0.02, inf, START) == Patience(STEP_S_MIN, SILENCE_S_MIN)
-    assert patience.patience_for(words(), 3.0, inf, START) == Patience(6.0, 24.0)
+    assert patience.patience_for(words(), 0.02, 0.02, inf, START) == SHORTEST
+    assert patience.patience_for(words(), 3.0, 60.0, inf, START) == Patience(2.0, 9.0, 10.0)
     assert silence_s(words(), START, usual_s=3.0, timeout_s=2.0) == 2.0
     assert silence_s(words(), START, usual_s=1e6) <= SILENCE_S_MAX
 
@@ -192,9 +195,10 @@ def test_a_busy_host_does_not_displace_the_page_of_a_quiet_one() -> None:
 class Page:
     path: str
     is_home: bool = False
+    has_worked: bool = True
 
 
-HOME, KNOWN = Page("/", is_home=True), Page("/known")
+HOME, KNOWN = Page("/", is_home=True, has_worked=False), Page("/known")
 TICK_S = 0.01
 HANGS = "hangs"
 
@@ -215,11 +219,13 @@ def compare(
     standby: Answers | str = PASSED,
     *,
     is_stall: bool = False,
+    home: Page = HOME,
+    known: Sequence[Page] = (KNOWN,),
     facts: Callable[[float], LevelFacts] = lambda _: LevelFacts(0.0, 0.0, has_failed=True, is_busy=False),
 ) -> Outcome:
     """Run a comparison of the endpoints a and b with s. A probe takes one tick, unless it `HANGS`."""
-    waits = Patience(STEP_S_MIN, SILENCE_S_MIN)
-    comparison = Comparison("ab", "s", HOME, [KNOWN], waits, START, is_stall=is_stall)
+    waits = SHORTEST
+    comparison = Comparison("ab", "s", home, known, waits, START, is_stall=is_stall)
     outcome, pending = Outcome(Phase.FIRST, 0.0, 0.0, 0, []), []
     for tick in range(3000):
         outcome.seconds, now = tick * TICK_S, START + tick * TICK_S
@@ -307,6 +313,15 @@ def test_probes_alone_leave_no_level_and_held_requests_go_on_one_by_one() -> Non
 
 def test_one_request_tests_a_level_whose_home_page_is_slow() -> None:
     assert compare(HANGS).released == 1
+
+
+def test_one_request_tests_a_stalled_level_if_no_known_page_can() -> None:
+    assert compare(HANGS, is_stall=True, known=(), facts=without_evidence).released == 1
+
+
+def test_a_standby_must_have_the_home_page_if_the_level_had_one() -> None:
+    assert compare(STATUS, REJECTED).phase is Phase.LEAVE
+    assert compare(STATUS, REJECTED, home=Page("/", is_home=True)).phase is Phase.KEEP
 
 
 def test_a_frozen_standby_does_not_prolong_the_hold() -> None:

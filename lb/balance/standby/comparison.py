@@ -24,9 +24,10 @@ from lb.balance.standby.patience import Patience
 
 MEMBERS_MAX: Final = 64  # The endpoints of the level that are probed.
 WITNESSES_MAX: Final = 2  # The endpoints of each later level that are probed.
+ROUND_PAUSE_S: Final = 0.25
 ROUNDS_MAX: Final = 8  # If the clients' requests have given no evidence by then, the level is kept.
 UNCONFIRMED_HOLD_S: Final = 1.0  # After an error, requests are held for this long without a working standby.
-FIRST_RELEASE_STEPS: Final = 2  # Until then, requests that a retry can save may provide the evidence.
+FIRST_RELEASE_ROUNDS: Final = 2  # Until then, requests that a retry can save may provide the evidence.
 _NO_FAILURES: Final = (PASSED, REJECTED, INCONCLUSIVE)
 
 
@@ -47,12 +48,16 @@ class ProbedPage(Protocol):
 
     @property
     def is_home(self) -> bool:
-        """Whether this is `/` or gRPC's health call, and not a page that is known to have worked."""
+        """Whether this is `/` or gRPC's health call, for which any level can be asked."""
+
+    @property
+    def has_worked(self) -> bool:
+        """Whether the level is known to have served it."""
 
 
 def shows_service(page: ProbedPage, result: str) -> bool:
     """Whether a probe's result shows a working endpoint. Many of them have no home page."""
-    return result == PASSED or (result == REJECTED and page.is_home)
+    return result == PASSED or (result == REJECTED and not page.has_worked)
 
 
 class Question[E, P]:
@@ -75,7 +80,7 @@ class LevelFacts(NamedTuple):
 
 class Comparison[E, P: ProbedPage]:
     """
-    One comparison. Call `advance` at once, whenever a probe has ended, and several times in each step.
+    One comparison. Call `advance` at once, whenever a probe has ended, and several times in each pause.
 
     Args:
         members: The level's endpoints.
@@ -126,13 +131,13 @@ class Comparison[E, P: ProbedPage]:
 
     def take_release(self, facts: LevelFacts, now: float) -> bool:
         """Whether one held request must go on now, because only requests can provide the missing evidence."""
-        steps = FIRST_RELEASE_STEPS + self._released
-        is_needed = not facts.has_failed
-        if (
-            self.is_silent and not self._released
-        ):  # `/` may always be slow, and no other request gets through.
-            steps, is_needed = 1, True
-        is_due = is_needed and not self._is_stall and now >= self._doubted_at + steps * self._patience.step_s
+        due_s, is_needed = (FIRST_RELEASE_ROUNDS + self._released) * ROUND_PAUSE_S, not facts.has_failed
+        if self.is_silent and not self._released:
+            # `/` may always be slow. A request that hangs is lost, so known pages stand in for it in a stall.
+            due_s, is_needed = ROUND_PAUSE_S, not self._is_stall or all(each.is_home for each in self._known)
+        elif self._is_stall:
+            is_needed = False
+        is_due = is_needed and now >= self._doubted_at + due_s
         self._released += is_due
         return is_due
 
@@ -157,7 +162,7 @@ class Comparison[E, P: ProbedPage]:
         if self.phase is Phase.ROUND:
             return self._after_round(facts, now)
         if self.phase is Phase.PAUSE:
-            return self._ask_members(now) if now >= self._asked_at + self._patience.step_s else []
+            return self._ask_members(now) if now >= self._asked_at + ROUND_PAUSE_S else []
         return self._after_witnesses(now)
 
     def _after_first(self, facts: LevelFacts, now: float) -> list[Question[E, P]]:
@@ -189,16 +194,21 @@ class Comparison[E, P: ProbedPage]:
             return []
         self._rounds += 1
         self.cause = self._batch[0].result
-        step_s, doubted_s = self._patience.step_s, now - self._doubted_at
-        is_out_of_time = doubted_s >= self._patience.silence_s
-        is_over = is_out_of_time or all(each.result in CONNECT_CAUSES for each in self._batch)
-        has_evidence = facts.has_failed or (self._is_stall and is_over)
+        doubted_s, patience = now - self._doubted_at, self._patience
         # Slow failures have given the level as much time as several rounds would.
-        has_persisted = self._rounds >= ROUNDS or doubted_s >= ROUNDS * step_s
-        is_idle = now >= facts.answered_at + (ROUNDS - 1) * step_s and (is_over or not facts.is_busy)
-        if has_evidence and has_persisted and is_idle:
+        has_persisted = self._rounds >= ROUNDS or doubted_s >= ROUNDS * ROUND_PAUSE_S
+        is_unreachable = all(each.result in CONNECT_CAUSES for each in self._batch)
+        has_stalled = self._is_stall and (is_unreachable or doubted_s >= patience.silence_s)
+        has_evidence = has_stalled or facts.has_failed
+        has_had_time = has_stalled or not facts.is_busy or doubted_s >= patience.finish_s
+        is_quiet = now >= facts.answered_at + (ROUNDS - 1) * ROUND_PAUSE_S
+        if has_evidence and has_persisted and has_had_time and is_quiet:
             return self._ask_witnesses(Phase.CONFIRM, now)
-        if (is_out_of_time and has_persisted) or (not has_evidence and self._rounds >= ROUNDS_MAX):
+        if has_evidence:
+            is_over = has_persisted and doubted_s >= patience.finish_s
+        else:
+            is_over = self._rounds >= ROUNDS_MAX or doubted_s >= patience.silence_s
+        if is_over:
             return self._decide(Phase.KEEP)
         self.phase, self._asked_at = Phase.PAUSE, now
         return []

@@ -14,7 +14,10 @@ PAGES_MAX: Final = 256
 STRANGERS_MAX: Final = 16  # The failed pages of a run that have never worked.
 PAGES_NEEDED: Final = 2  # These come in addition to `/`, for which the probes ask.
 RECENT_S: Final = 300.0  # For this long, a page that has worked is assumed to work still.
+RECENT_SUCCESSES: Final = 50  # After this many of other pages, it is too rare to matter.
 LOGIN_RECENT_S: Final = 30.0  # The same for all requests with credentials, which no probe can imitate.
+NOVELTY_GAIN: Final = 1 / 16  # The weight of a success in the share of pages that are new.
+MOSTLY_NEW: Final = 0.5
 HOME: Final = "/"
 
 type Page = tuple[bytes, str]  # A host, and a pattern that similar paths share.
@@ -30,7 +33,8 @@ class Visit(NamedTuple):
 class _History:
     """When a page last worked, and whether it has failed since."""
 
-    def __init__(self, now: float) -> None:
+    def __init__(self, number: int, now: float) -> None:
+        self.number = number  # That of its last success, among those of all pages.
         self.worked_at = now
         self.has_failed_since = False
 
@@ -46,6 +50,8 @@ class PageEvidence:
     def __init__(self) -> None:
         self.probed: set[Page] = set()
         self._pages: dict[Page, _History] = {}  # The one that has worked last is last.
+        self._successes = 0
+        self._novelty = 0.0
         self._login_worked_at = -inf
         self._run_began_at = -inf
         self._run_length = 0
@@ -56,7 +62,9 @@ class PageEvidence:
     def record_success(self, visit: Visit, now: float) -> float:
         """Note that a page works, and return the seconds since it last did, which may be infinite."""
         earlier = self._pages.pop(visit.page, None)
-        self._pages[visit.page] = _History(now)
+        self._successes += 1
+        self._novelty += NOVELTY_GAIN * ((1.0 if earlier is None else 0.0) - self._novelty)
+        self._pages[visit.page] = _History(self._successes, now)
         if len(self._pages) > PAGES_MAX:
             del self._pages[next(iter(self._pages))]
         if visit.has_credentials:
@@ -112,8 +120,8 @@ class PageEvidence:
         """Whether the current run of failures points to the level. `errors` is `outlier.errors`."""
         if served_at > self._run_began_at or not (self._run_has_login or self._lacks_logins(now)):
             return False
-        # If a site has more pages than the table holds, most of its ordinary requests are for unknown ones.
-        if len(self._pages) == PAGES_MAX and len(self._strangers) >= min(errors, STRANGERS_MAX):
+        # On a site whose URLs hardly repeat, the ordinary requests are for unknown pages.
+        if self._novelty > MOSTLY_NEW and len(self._strangers) >= min(errors, STRANGERS_MAX):
             return True
         return self._is_enough(self._failed, self._run_length >= errors, now)
 
@@ -137,5 +145,6 @@ class PageEvidence:
     def _has_working_page(self, excluded: set[Page], now: float) -> bool:
         for page, history in reversed(self._pages.items()):
             if not history.has_failed_since and page not in excluded:
-                return now < history.worked_at + RECENT_S
+                is_frequent = self._successes - history.number < RECENT_SUCCESSES
+                return is_frequent and now < history.worked_at + RECENT_S
         return False

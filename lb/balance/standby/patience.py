@@ -20,11 +20,12 @@ from lb.balance.load_figures import (
 from lb.balance.record_table import Words
 
 STEP_S_MIN: Final = 0.25
-STEP_S_MAX: Final = 10.0
+STEP_S_MAX: Final = 2.0
 STEP_FACTOR: Final = 2.0  # A step is this many usual response times.
 SILENCE_S_MIN: Final = 4.5
 SILENCE_S_MAX: Final = 60.0
-SILENCE_STEPS: Final = 4.0
+SILENCE_FACTOR: Final = 3.0  # A silence may last this many usual response times.
+FINISH_S_MAX: Final = 10.0  # The longest that requests are held so that older ones can finish.
 BUSY_MARGIN: Final = 1.5  # The next report may take longer than the last one.
 BUSY_MEMORY_S: Final = 8 * 86_400.0  # This covers a weekly job.
 LONGEST_FADE: Final = 0.9  # What remains of the longest duration after each shorter one.
@@ -34,8 +35,9 @@ USUAL_GAIN: Final = 1 / 8  # The weight of a sample in the usual response time.
 class Patience(NamedTuple):
     """The waits of a comparison, in seconds."""
 
-    step_s: float  # The pause between rounds of probes, and the wait after which a probe has stalled.
+    step_s: float  # The wait after which a request or a probe has stalled.
     silence_s: float  # The timeout of a probe.
+    finish_s: float  # How long a level that returns errors gets to finish its requests in flight.
 
 
 def next_usual_s(usual_s: float, sample_s: float) -> float:
@@ -60,11 +62,11 @@ def step_for(usual_s: float) -> float:
     return min(max(STEP_S_MIN, STEP_FACTOR * usual_s), STEP_S_MAX)
 
 
-def patience_for(level: Words, usual_s: float, timeout_s: float, now: float) -> Patience:
+def patience_for(level: Words, usual_s: float, longest_s: float, timeout_s: float, now: float) -> Patience:
     """Return the waits for a level. After `timeout_s`, its clients' requests time out as well."""
-    step_s = step_for(usual_s)
-    silence_s = max(SILENCE_S_MIN, SILENCE_STEPS * step_s, BUSY_MARGIN * _busy_s(level, now))
-    return Patience(step_s, min(silence_s, timeout_s, SILENCE_S_MAX))
+    silence_s = max(SILENCE_S_MIN, SILENCE_FACTOR * usual_s, BUSY_MARGIN * _busy_s(level, now))
+    finish_s = min(max(SILENCE_S_MIN, BUSY_MARGIN * longest_s), FINISH_S_MAX)
+    return Patience(step_for(usual_s), min(silence_s, timeout_s, SILENCE_S_MAX), finish_s)
 
 
 def record_stall(level: Words, now: float) -> None:

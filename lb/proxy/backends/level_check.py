@@ -36,9 +36,6 @@ class LevelCheck:
     Args:
         has_failed: Returns `LevelFacts.has_failed` for a monotonic time.
         on_end: Is called once, when requests are no longer held.
-
-    Attributes:
-        is_overruled: The level was to be left, but an operator has forced one of its backends up.
     """
 
     def __init__(
@@ -57,7 +54,6 @@ class LevelCheck:
         witnesses = [each for level in levels[1:] for each in self._sample(level, WITNESSES_MAX)]
         now = monotonic()
         self.comparison = Comparison(self._members, witnesses, home, known, patience, now, is_stall=is_stall)
-        self.is_overruled = False
         self._timeout_s = patience.silence_s
         self._has_failed, self._on_end = has_failed, on_end
         self._reported_at = inf
@@ -84,8 +80,8 @@ class LevelCheck:
             addresses = [live.id for live in self._endpoints]
             upstream.reporter.report_level(upstream, addresses, comparison.cause)
         is_serving = any(upstream.is_in_service(live) for _, live in self._members)
-        self.is_overruled = is_serving and now > self._reported_at + EJECTION_WAIT_S
-        if comparison.phase is Phase.KEEP or not is_serving or self.is_overruled:
+        is_overdue = now > self._reported_at + EJECTION_WAIT_S  # The controller hangs, or has an override.
+        if comparison.phase is Phase.KEEP or not is_serving or is_overdue:
             self._end()
             return
         self._set_holding(is_holding=comparison.holds_requests(facts, now))

@@ -42,9 +42,11 @@ class PageProbe:
 
     Attributes:
         is_home: See `ProbedPage`.
+        has_worked: The same. For a home page, the `LevelWatch` sets it.
     """
 
     def __init__(self, url: Url, send: SendLevelProbe, *, is_home: bool) -> None:
         self.url = url
         self.send = send
         self.is_home = is_home
+        self.has_worked = not is_home

@@ -6,7 +6,8 @@ from time import monotonic
 from typing import Final, cast
 
 from lb.balance.failure_attribution import LOWEST_STATUS, Fault, classify_outcome
-from lb.balance.outlier import INCONCLUSIVE, PASSED, REJECTED, STATUS, TIMEOUT
+from lb.balance.outlier import INCONCLUSIVE, PASSED, REJECTED, RESET, STATUS, TIMEOUT
+from lb.balance.retry import Failure
 from lb.balance.standby.known_pages import Url
 from lb.http.message import RequestHead, ResponseHead
 from lb.http.reply import Reply
@@ -86,6 +87,12 @@ class LevelProbeExchange(ProbeExchange):
             result = self._result_of(self._response_head)  # The trailers may have changed the status.
             self._conclude(STATUS if result == PASSED and not grpc.says_serving(self._message) else result)
         super().on_response_end(now, reusable=reusable)
+
+    def fail_attempt(self, failure: Failure, detail: str) -> None:
+        # These are routine for a single request, but an HTTP/2 server can fail all requests in this way.
+        if failure is Failure.UNPROCESSED or (failure is Failure.STALE and not self.reused):
+            self._conclude(RESET)
+        super().fail_attempt(failure, detail)
 
     def _result_of(self, head: ResponseHead) -> str:
         status = self.effective_status

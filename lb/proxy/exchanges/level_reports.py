@@ -47,7 +47,9 @@ def report_error_status(
         return
     if is_deliberate(head):
         report_response(request, upstream, attempts, head.status, 0.0, now)
-    elif head.status != 503 or not watch.may_be_full(upstream, endpoint, now):
+    elif head.status == 503 and watch.concerns(endpoint) and endpoint.ejection is None:
+        watch.record_unavailable(upstream, request, endpoint, now)
+    else:
         report_level_failure(request, upstream, endpoint, STATUS, now)
 
 

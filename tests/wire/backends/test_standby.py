@@ -13,6 +13,10 @@ from time import monotonic
 from typing import Any
 
 import pytest
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.errors import ErrorCodes
+from h2.events import RequestReceived
 
 from harness.wire.automatic_limit import impose_limit
 from harness.wire.cache import ask, body, install_builtin
@@ -244,6 +248,32 @@ def test_a_frozen_pool_is_left_although_its_only_client_sends_one_request_at_a_t
         until(site.has_left, "the move")
 
 
+def test_a_frozen_pool_is_left_although_no_further_request_reaches_it(stack: ExitStack) -> None:
+    with site_with("failover") as site:
+        site.warm_up()
+        site.pool.answer(FROZEN)
+
+        for path in PAGES:
+            site.send(stack, path)
+
+        until(site.has_left, "the move")
+
+
+def test_an_http2_pool_that_refuses_every_stream_is_left(stack: ExitStack) -> None:
+    def refuse(connection: Connection, _: int) -> None:
+        engine = H2Connection(H2Configuration(client_side=False))
+        engine.initiate_connection()
+        while data := connection.sock.recv(65536):
+            for event in engine.receive_data(data):
+                if isinstance(event, RequestReceived):
+                    engine.reset_stream(event.stream_id, ErrorCodes.REFUSED_STREAM)
+            connection.send(engine.data_to_send())
+
+    first = replace(POOL, protocol="h2"), [Endpoint("a", stack.enter_context(Origin(refuse)).address)]
+    with chain(first, (replace(POOL, name="standby"), [named(stack, "s")])) as tiers:
+        until(lambda: tiers.get("/cart") == "s", "the move")
+
+
 def test_a_pool_that_proves_to_be_only_busy_keeps_its_held_requests(stack: ExitStack) -> None:
     with site_with("failover") as site:
         site.warm_up()
@@ -435,6 +465,9 @@ def test_one_broken_host_beside_a_quiet_one(home_status: int) -> None:
 
 def test_a_pool_that_sheds_load_beside_slow_requests(stack: ExitStack) -> None:
     with site_with("failover", replace(POOL, balance="round_robin")) as site:
+        site.pool.answer(503)
+        assert site.ask("/cart", "POST") == "503 pool"
+        site.pool.answer(200)
         site.warm_up()
         site.pool.answer(lambda request: FROZEN if path_of(request) == "/slow" else 200)
         slow = [site.send(stack, "/slow") for _ in range(4)]
