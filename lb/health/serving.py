@@ -56,10 +56,15 @@ class Tier(NamedTuple):
 
 
 class Serving(NamedTuple):
-    """The `tier` that takes an upstream's requests, or None if none is usable, and the tiers before it."""
+    """
+    The `tier` that takes an upstream's requests, or None if none is usable, and the tiers before it.
+
+    If `has_login_checks`, the upstream also gets the checks of `forward_auth`, which stay in the first tier.
+    """
 
     skipped: tuple[Tier, ...]
     tier: Tier | None
+    has_login_checks: bool = False
 
     @property
     def is_on_standby(self) -> bool:
@@ -72,7 +77,8 @@ class Serving(NamedTuple):
         if self.tier is None:
             return ""
         upstream = f"upstream {self.tier.name}"
-        return f"the backups of {upstream}" if self.tier.uses_backups else upstream
+        pool = f"the backups of {upstream}" if self.tier.uses_backups else upstream
+        return f"{pool} (except for login checks)" if self.skipped and self.has_login_checks else pool
 
     @property
     def reason(self) -> str:
@@ -86,12 +92,12 @@ class Serving(NamedTuple):
         )
 
 
-def find_serving(tiers: Sequence[Tier]) -> Serving:
+def find_serving(tiers: Sequence[Tier], *, has_login_checks: bool = False) -> Serving:
     """Return the earliest usable tier of a chain."""
     for index, tier in enumerate(tiers):
         if not tier.reason:
-            return Serving(tuple(tiers[:index]), tier)
-    return Serving(tuple(tiers), None)
+            return Serving(tuple(tiers[:index]), tier, has_login_checks)
+    return Serving(tuple(tiers), None, has_login_checks)
 
 
 def assess_tier(
@@ -172,4 +178,9 @@ class ServingPools:
                 endpoints += decoded[body]
             tiers[name] = assess_tier(name, endpoints, health.get(name, {}), ejections.get(name, {}))
         self._decoded = decoded
-        return {name: find_serving([tiers[each] for each in chain]) for name, chain in chains.items()}
+        return {
+            name: find_serving(
+                [tiers[each] for each in chain], has_login_checks=name in snapshot.login_services
+            )
+            for name, chain in chains.items()
+        }

@@ -12,6 +12,8 @@ from lb.control.history.failover_events import BURST_MAX, INTERVAL_S, FailoverEv
 from lb.health.serving import Serving, ServingPools, assess_tier, find_serving
 from lb.ipc.snapshots.config_snapshot import SnapshotBuilder, SnapshotInputs
 from lb.model import Endpoint, Health, State
+from lb.registry.splits import Split
+from lb.registry.values import Actor, ChangeStamp
 
 A, B = Endpoint("a", "10.0.0.1:80"), Endpoint("b", "10.0.0.2:80")
 SPARE = Endpoint("c", "10.0.0.3:80", backup=True)
@@ -54,11 +56,9 @@ HOME, ON_BACKUPS = serving_with(UP, UP, UP), serving_with(DOWN, UP, UP)
 ON_SORRY, NOWHERE = serving_with(DOWN, DOWN, UP), serving_with(DOWN, DOWN, DOWN)
 
 
-def texts(
-    events: FailoverEvents, serving: Serving, now: float = 0.0, logins: tuple[str, ...] = ()
-) -> list[str]:
+def texts(events: FailoverEvents, serving: Serving, now: float = 0.0) -> list[str]:
     due = events.observe({"app": serving}, now)
-    return [describe_event(name, serving, unlisted, logins) for name, unlisted in due]
+    return [describe_event(name, serving, unlisted) for name, unlisted in due]
 
 
 def test_each_change_of_the_serving_pool_is_one_event() -> None:
@@ -85,12 +85,6 @@ def test_pending_checks_cause_no_event() -> None:
 
 def test_a_known_state_is_not_repeated() -> None:
     assert not texts(FailoverEvents({"app": ON_SORRY}), ON_SORRY)
-
-
-def test_the_event_of_a_login_service_says_that_its_checks_stay() -> None:
-    (text,) = texts(FailoverEvents({}), ON_SORRY, logins=("app",))
-
-    assert text.endswith("; login checks do not fail over")
 
 
 def test_a_flapping_pool_has_few_events_and_the_last_one_is_true() -> None:
@@ -124,3 +118,60 @@ def test_only_upstreams_with_a_standby_are_examined(tmp_path: Path) -> None:
         "west": "upstream east",
         "spared": "upstream spared",
     }
+
+
+LOGIN = """
+[listener.web]
+address = "127.0.0.1:8080"
+[route.wiki]
+upstream = "wiki"
+plugins = { use = "forward_auth", upstream = "auth", path = "/verify" }
+[upstream]
+wiki.backends = "10.0.0.9:80"
+spare.backends = "10.0.0.2:80"
+auth.failover = "spare"
+"""
+ONE_BACKEND = 'auth.backends = "10.0.0.1:80"\n'
+FOR_VISITORS = "upstream spare (except for login checks)"
+
+
+def failed_login_service(tmp_path: Path, settings: str) -> SnapshotInputs:
+    path = tmp_path / "lb.toml"
+    path.write_text(LOGIN + settings)
+    ejections = {"auth": {"10.0.0.1:80": TIMED_OUT}}
+    return SnapshotInputs(load(str(path), {}).config, new_registry(), ejections=ejections)
+
+
+@pytest.mark.parametrize(
+    ("settings", "pool"),
+    [
+        (ONE_BACKEND, None),
+        (
+            'auth.backends = ["10.0.0.1:80", { address = "10.0.0.3:80", backup = true }]',
+            "the backups of upstream auth",
+        ),
+        (
+            f'{ONE_BACKEND}[route.login]\npath = "/login/"\nupstream = "auth"\nskip = "forward_auth"',
+            FOR_VISITORS,
+        ),
+        (f'{ONE_BACKEND}wiki.failover = "auth"', FOR_VISITORS),
+    ],
+    ids=["only checks", "backups", "visitors", "visitors that fail over"],
+)
+def test_no_later_tier_is_said_to_serve_login_checks(tmp_path: Path, settings: str, pool: str | None) -> None:
+    snapshot = SnapshotBuilder("a", "lb").build(failed_login_service(tmp_path, settings), 1)
+
+    serving = ServingPools().of(snapshot).get("auth")
+
+    assert (serving and serving.pool) == pool
+
+
+def test_a_runtime_split_gives_a_login_service_visitors(tmp_path: Path) -> None:
+    builder, sources = SnapshotBuilder("a", "lb"), failed_login_service(tmp_path, ONE_BACKEND)
+    builder.build(sources, 1)
+    split = Split(shares=(("auth", 1.0),), changed=ChangeStamp(revision=1, by=Actor(member="a"), at=1.0))
+    registry = replace(sources.registry, splits={"wiki": split})
+
+    serving = ServingPools().of(builder.build(replace(sources, registry=registry), 2))["auth"]
+
+    assert describe_event("auth", serving, 0).startswith(f"auth is now served by {FOR_VISITORS}: ")

@@ -13,17 +13,26 @@ from lb.model import TCP
 
 
 def unused_upstream_warnings(config: Config, in_splits: Iterable[str]) -> list[ConfigFinding]:
-    """Warn about the upstreams that neither the config nor a runtime split uses."""
-    used = {target for route in config.route.values() for target in route.upstream_names()}
-    used.update(in_splits)
-    for listener in config.listener.values():
-        if listener.upstream is not None:
-            used.add(listener.upstream)
-        elif not config.route:
-            return []
-    used.update(config.with_tiers(used), config.auth_upstreams())
-    unused = [(("upstream", name), f"upstream.{name}") for name in config.upstream if name not in used]
-    return list(_warn_for_each(unused, "is not used by any listener or route"))
+    """Warn about the upstreams and `failover` keys that neither the config nor a runtime split uses."""
+    if not config.route and any(each.upstream is None for each in config.listener.values()):
+        return []
+    visited, login_services = config.visited_upstreams(in_splits), config.auth_upstreams()
+    ineffective = [
+        (("upstream", name, "failover"), f"upstream.{name}.failover")
+        for name in sorted(login_services - visited)
+        if config.upstream[name].failover
+    ]
+    # The warning about such a `failover` already explains why its tiers are unused.
+    explained = visited.union(config.with_tiers(login_services))
+    unused = [(("upstream", name), f"upstream.{name}") for name in config.upstream if name not in explained]
+    return [
+        *_warn_for_each(
+            ineffective,
+            "has no effect, because only forward_auth uses this upstream, and login checks never fail over;"
+            " add spare login servers to its own backends with backup = true",
+        ),
+        *_warn_for_each(unused, "is not used by any listener or route"),
+    ]
 
 
 def listener_warnings(config: Config) -> Iterator[ConfigFinding]:

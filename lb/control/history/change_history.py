@@ -205,10 +205,8 @@ class ChangeHistory:
 
     def _record_failovers(self, instance: ControllerApi, failovers: FailoverEvents) -> None:
         current = instance.serving()
-        if due := list(failovers.observe(current, monotonic())):
-            login_services = instance.config.auth_upstreams()
-            for name, unlisted in due:
-                self.record("failover", describe_event(name, current[name], unlisted, login_services))
+        for name, unlisted in failovers.observe(current, monotonic()):
+            self.record("failover", describe_event(name, current[name], unlisted))
 
     async def close(self) -> None:
         """Flush the remaining entries."""

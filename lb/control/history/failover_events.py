@@ -1,6 +1,6 @@
 """Words the events for upstreams that leave their regular backends for a standby, or return to them."""
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from lb.health.serving import Serving
@@ -43,14 +43,12 @@ class FailoverEvents:
                 yield name, unlisted
 
 
-def describe_event(name: str, serving: Serving, unlisted: int, login_services: Collection[str]) -> str:
+def describe_event(name: str, serving: Serving, unlisted: int) -> str:
     """Return the text of an event that `FailoverEvents.observe` has found."""
     if serving.tier is None:
         text = f"{name} has no usable backend or standby: {serving.reason}"
     elif serving.is_on_standby:
         text = f"{name} is now served by {serving.pool}: {serving.reason}"
-        if serving.skipped and name in login_services:
-            text += "; login checks do not fail over"
     else:
         usable = "1 is" if serving.tier.usable == 1 else f"{serving.tier.usable} are"
         text = f"{name} has returned to its regular backends: {usable} usable"
