@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 
 from lb.balance.failover import unusable_reason
 from lb.balance.outlier import Ejection
-from lb.health.ejections import CAUSES
 from lb.ipc.snapshots.config_snapshot import (
     EJECTIONS,
     HEALTH,
@@ -30,11 +29,21 @@ _STATE_PHRASES: Final = {
     State.DRAINING: ("is drained", "are drained"),
     State.DISABLED: ("is disabled or forced down", "are disabled or forced down"),
 }
+# By the keys of `ejections.CAUSES`, whose words compare one backend with others, and do not suit a pool.
+_EJECTION_CAUSES: Final = {
+    "connect": ("connections to it fail", "connections to them fail"),
+    "reset": ("it closes or resets connections", "they close or reset connections"),
+    "timeout": ("its responses time out", "their responses time out"),
+    "protocol": ("its responses are not valid HTTP", "their responses are not valid HTTP"),
+    "tls": ("TLS handshakes with it fail", "TLS handshakes with them fail"),
+    "status": ("it returns errors", "they return errors"),
+    "abandoned": ("clients disconnect before it responds", "clients disconnect before they respond"),
+}
 
 
 class Tier(NamedTuple):
     """
-    The state of one upstream in a chain.
+    The state of one upstream in a chain. The reasons name it, because they follow the name of a standby.
 
     Attributes:
         reason: Why none of its backends is usable, or "".
@@ -83,13 +92,10 @@ class Serving(NamedTuple):
     @property
     def reason(self) -> str:
         """Why the pools before that one are not usable, or "" if it is the first."""
-        reasons = [(each.name, each.reason) for each in self.skipped]
+        reasons = [each.reason for each in self.skipped]
         if self.tier is not None and self.tier.uses_backups:
-            reasons.append((self.tier.name, self.tier.regular_reason))
-        return "; ".join(
-            f"in upstream {name}, {reason}" if index else reason
-            for index, (name, reason) in enumerate(reasons)
-        )
+            reasons.append(self.tier.regular_reason)
+        return "; ".join(reasons)
 
 
 def find_serving(tiers: Sequence[Tier], *, has_login_checks: bool = False) -> Serving:
@@ -110,10 +116,12 @@ def assess_tier(
     serving = usable_regular or usable
     reason = regular_reason = ""
     if not usable:
-        reason = _describe_unusable(rows) or "it has no backends"
+        reason = _describe_unusable(name, rows, "backend") or f"{name} has no backends"
     if not usable_regular:
         regular = [row for row in rows if not row[0].backup]
-        regular_reason = _describe_unusable(regular) or "it has no regular backends"
+        regular_reason = (
+            _describe_unusable(name, regular, "regular backend") or f"{name} has no regular backends"
+        )
     is_pending = bool(serving) and all(status is Health.CHECKING for _, status, _ in serving)
     return Tier(name, reason, regular_reason, len({each.key for each, _, _ in serving}), is_pending)
 
@@ -123,14 +131,14 @@ def _is_usable(row: _Row) -> bool:
     return not unusable_reason([(endpoint, health, ejection is not None)])
 
 
-def _describe_unusable(rows: Sequence[_Row]) -> str:
-    """Count the backends by what is wrong with them, as in "2 backends are drained and 1 backup is ..."."""
+def _describe_unusable(name: str, rows: Sequence[_Row], regular_noun: str) -> str:
+    """Count the backends by what is wrong with them, as in "2 backends of shop are drained and ..."."""
     groups: defaultdict[tuple[str, _Phrase], set[str]] = defaultdict(set)
     for row in rows:
         endpoint = row[0]
-        groups["backup" if endpoint.backup else "backend", _phrase_for(row)].add(endpoint.key)
+        groups["backup" if endpoint.backup else regular_noun, _phrase_for(row)].add(endpoint.key)
     return " and ".join(
-        f"1 {noun} {singular}" if len(keys) == 1 else f"{len(keys)} {noun}s {plural}"
+        f"1 {noun} of {name} {singular}" if len(keys) == 1 else f"{len(keys)} {noun}s of {name} {plural}"
         for (noun, (singular, plural)), keys in groups.items()
     )
 
@@ -144,8 +152,8 @@ def _phrase_for(row: _Row) -> _Phrase:
     if endpoint.weight and health in FAILING:
         return "fails its health check", "fail their health check"
     if endpoint.weight and ejection is not None:
-        cause = CAUSES.get(ejection.cause, ejection.cause)
-        return f"is ejected (because {cause})", f"are ejected (each because {cause})"
+        singular, plural = _EJECTION_CAUSES.get(ejection.cause, ("its requests fail", "their requests fail"))
+        return f"is ejected because {singular}", f"are ejected because {plural}"
     return "has weight 0", "have weight 0"
 
 

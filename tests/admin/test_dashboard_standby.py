@@ -47,7 +47,9 @@ def test_each_view_names_the_standby_until_the_pool_returns(tmp_path: Path) -> N
 
             spare.healthy = False
             view.expect_text("#site-routes", "upstream sorry in place of shop")
-            view.expect_text("#site-backends", "served by upstream sorry: 1 backend fails its health check")
+            view.expect_text(
+                "#site-backends", "served by upstream sorry: 1 backend of shop fails its health check"
+            )
             view.tab.screenshot(path=tmp_path / "site.png")
             assert view.fits_the_screen()
             for name in ("sites", "traffic"):

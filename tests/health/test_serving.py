@@ -9,6 +9,7 @@ from harness.registries import new_registry
 from lb.balance.outlier import Ejection
 from lb.config.load import load
 from lb.control.history.failover_events import BURST_MAX, INTERVAL_S, FailoverEvents, describe_event
+from lb.health.ejections import CAUSES
 from lb.health.serving import Serving, ServingPools, assess_tier, find_serving
 from lb.ipc.snapshots.config_snapshot import SnapshotBuilder, SnapshotInputs
 from lb.model import Endpoint, Health, State
@@ -24,17 +25,17 @@ TIMED_OUT = Ejection(0.0, 10.0, 1, "timeout", 0)
     ("endpoints", "failing", "ejected", "reason"),
     [
         ([A, B], [A], [], ""),
-        ([], [], [], "it has no backends"),
-        ([A, B], [A, B], [], "2 backends fail their health check"),
+        ([], [], [], "app has no backends"),
+        ([A, B], [A, B], [], "2 backends of app fail their health check"),
         ([A, replace(A, address="10.0.0.9:80")], [], [A], ""),
-        ([A], [], [A], "1 backend is ejected (because its responses time out)"),
-        ([replace(A, weight=0)], [], [], "1 backend has weight 0"),
-        ([replace(A, address="", weight=0)], [], [], "1 backend has no usable address"),
+        ([A], [], [A], "1 backend of app is ejected because its responses time out"),
+        ([replace(A, weight=0)], [], [], "1 backend of app has weight 0"),
+        ([replace(A, address="", weight=0)], [], [], "1 backend of app has no usable address"),
         (
             [replace(A, state=State.DRAINING), SPARE],
             [A, SPARE],
             [],
-            "1 backend is drained and 1 backup fails its health check",
+            "1 backend of app is drained and 1 backup of app fails its health check",
         ),
     ],
 )
@@ -44,6 +45,15 @@ def test_reason(
     health = {each.id: Health.UNHEALTHY for each in failing}
 
     assert assess_tier("app", endpoints, health, {each.id: TIMED_OUT for each in ejected}).reason == reason
+
+
+def test_each_cause_of_an_ejection_is_worded_for_a_pool() -> None:
+    def reason(cause: str) -> str:
+        ejection = Ejection(cause=cause, count=1, since=0.0, until=10.0, slot=0)
+        return assess_tier("app", [A, B], {}, {A.id: ejection, B.id: ejection}).reason
+
+    assert reason("status") == "2 backends of app are ejected because they return errors"
+    assert len({reason(each) for each in (*CAUSES, "unknown")}) == len(CAUSES) + 1
 
 
 def serving_with(regular: Health, backup: Health, standby: Health) -> Serving:
@@ -63,14 +73,14 @@ def texts(events: FailoverEvents, serving: Serving, now: float = 0.0) -> list[st
 
 def test_each_change_of_the_serving_pool_is_one_event() -> None:
     events = FailoverEvents({})
-    both = "1 backend fails its health check and 1 backup fails its health check"
+    both = "1 backend of app fails its health check and 1 backup of app fails its health check"
 
     course = (HOME, ON_BACKUPS, ON_BACKUPS, ON_SORRY, NOWHERE, HOME, HOME)
 
     assert [text for each in course for text in texts(events, each)] == [
-        "app is now served by the backups of upstream app: 1 backend fails its health check",
+        "app is now served by the backups of upstream app: 1 regular backend of app fails its health check",
         f"app is now served by upstream sorry: {both}",
-        f"app has no usable backend or standby: {both}; in upstream sorry, 1 backend fails its health check",
+        f"app has no usable backend or standby: {both}; 1 backend of sorry fails its health check",
         "app has returned to its regular backends: 1 is usable",
     ]
 

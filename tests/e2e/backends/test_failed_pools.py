@@ -38,7 +38,7 @@ def test_all_workers_leave_for_a_backup_and_the_events_say_why(daemon: Make) -> 
             main.status = UNAVAILABLE
             await_posts_at(one, "spare")
             await_only(load, "spare")
-            until(lambda: "is ejected (because it returns an error" in lb(one, "events").out, "the event")
+            until(lambda: "is ejected because it returns errors" in lb(one, "events").out, "the event")
 
             main.status = "200 OK"
             await_only(load, "main")

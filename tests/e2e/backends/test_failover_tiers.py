@@ -96,7 +96,7 @@ def test_an_operator_sees_which_tier_serves_and_why(
     )
     for subject in (url, json.loads(logged[0])["id"]):
         text = lb(one, "explain", subject).out
-        assert "upstream  shop is skipped: 2 backends fail their health check\n" in text
+        assert "upstream  shop is skipped: 2 backends of shop fail their health check\n" in text
         assert "\nfailover  standby, auto" in text
         assert all(each.address in text for each in standby)
         assert not any(each.address in text for each in main)

@@ -31,7 +31,7 @@ def await_events(one: Daemon, *expected: str) -> None:
 def test_a_failover_and_its_end_are_reported_once_across_an_upgrade(daemon: Make) -> None:
     with closing(Backend("main")) as main, closing(Backend("standby")) as standby:
         one = daemon(CONFIG.format(main=main.address) + STANDBY.format(standby.address), workers=1).start()
-        served = "served by upstream standby: 1 backend fails its health check"
+        served = "served by upstream standby: 1 backend of shop fails its health check"
 
         main.healthy = False
         await_events(one, f"shop is now {served}")
@@ -49,13 +49,13 @@ def test_a_drain_moves_the_requests_to_a_backup_that_a_command_has_added(daemon:
     with closing(Backend("main")) as main, closing(Backend("spare")) as spare:
         one = daemon(CONFIG.format(main=main.address), workers=1).start()
         assert lb(one, "backend", "add", "shop", spare.address, "--backup").status == 0
-        served = "served by the backups of upstream shop: 1 backend is drained"
+        served = "served by the backups of upstream shop: 1 regular backend of shop is drained"
 
         assert lb(one, "backend", "drain", "shop", main.address, "--force").status == 0
         await_events(one, f"shop is now {served}")
         assert f"\n  {served}\n" in lb(one, "status").out
         explained = lb(one, "explain", f"http://127.0.0.1:{one.port}/").out
-        assert "backups   of shop serve: 1 backend is drained\n" in explained
+        assert "backups   of shop serve: 1 regular backend of shop is drained\n" in explained
 
         assert lb(one, "backend", "enable", "shop", main.address).status == 0
         await_events(one, f"shop is now {served}", RETURNED)
