@@ -47,6 +47,17 @@ def test_screen_flags_a_failing_backend_that_is_still_in_use(screen: TopViewStat
     assert line.style == "warn"
 
 
+def test_screen_names_the_standby_that_serves(screen: TopViewState) -> None:
+    assert screen.overview
+    standby: api.Standby = {"upstream": "spare", "backups": False, "pool": "upstream spare", "reason": ""}
+    screen.overview["upstreams"][0]["served_by"] = standby
+
+    [line] = [each.text for each in screen.body_lines(120) if "served by" in each.text]
+
+    assert line.startswith("shop  ")
+    assert line.endswith(", served by upstream spare")
+
+
 def test_i_selects_each_instance_in_turn(screen: TopViewState) -> None:
     selected = []
     for _ in range(4):

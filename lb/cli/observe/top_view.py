@@ -207,6 +207,8 @@ class TopViewState:
             suffix = {"h2": " over HTTP/2", "fastcgi": " over FastCGI"}.get(upstream["protocol"] or "", "")
             suffix += f", {upstream['queue']} queued" if upstream["queue"] else ""
             suffix += ", panic mode: health status is ignored" if upstream["panic"] else ""
+            if standby := upstream.get("served_by"):
+                suffix += f", served by {standby['pool']}"
             yield Line(
                 f"{upstream['name']}  {upstream['usable']} of {upstream['total']} usable,"
                 f" {total} {unit}/s{suffix}",
