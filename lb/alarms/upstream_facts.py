@@ -22,19 +22,19 @@ def upstreams_in_maintenance(config: Config, registry: Registry) -> set[str]:
     if not registry.maintenance:
         return set()
     closed: set[str] = set()
-    in_use = {each.upstream for each in config.listener.values() if each.upstream}
-    by_route = {name: set(route.upstream_names()) for name, route in config.route.items()}
+    in_use = set(config.with_tiers(each.upstream for each in config.listener.values() if each.upstream))
+    by_route = {name: set(config.destinations(route)) for name, route in config.route.items()}
     for name in registry.splits.keys() & by_route.keys():
-        by_route[name].update(dict(registry.splits[name].shares))
+        by_route[name].update(config.with_tiers(dict(registry.splits[name].shares)))
     for (table, owner, *_), entry in iter_plugin_entries(config.plugins, config.listener, config.route):
-        if (service := entry.service_upstream) is not None:
+        if (service := entry.service_upstream) is not None:  # Its checks reach no later tier.
             (by_route[str(owner)] if table == "route" else in_use).add(service)
     for name, route in config.route.items():
         if route.site in registry.maintenance and not route.skips_maintenance:
             closed |= by_route[name]
         elif not route.path or not all(map(names_acme_challenges, route.path)):
             in_use |= by_route[name]
-    return set(config.with_tiers(closed)).difference(config.with_tiers(in_use))
+    return closed - in_use
 
 
 def upstreams_with_unsampled_clients(config: Config, figures: Figures) -> set[str]:

@@ -246,6 +246,26 @@ def test_standby_is_in_maintenance_only_with_all_upstreams_that_fail_over_to_it(
     assert upstreams_in_maintenance(instance.config, instance.store.registry) == {"store", "other"}
 
 
+@pytest.mark.parametrize(("site", "expected"), [("shop", {"store"}), ("wiki", {"wiki", "login"})])
+def test_login_checks_neither_use_nor_close_a_later_tier(
+    admin_api: AdminHarness, site: str, expected: set[str]
+) -> None:
+    wiki = """
+        [site.wiki]
+        host = "wiki.example"
+        tls = false
+        backends = "10.0.0.1:80"
+        plugins = { use = "forward_auth", upstream = "login", path = "/check" }
+        [upstream.login]
+        backends = "10.0.0.2:80"
+        failover = "store"
+    """
+    configure(admin_api, SHOP + wiki)
+    set_maintenance(admin_api, site)
+
+    assert upstreams_in_maintenance(admin_api.instance.config, admin_api.instance.store.registry) == expected
+
+
 def test_message_waits_for_the_end_of_maintenance(
     admin_api: AdminHarness, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
