@@ -283,6 +283,11 @@ def _convert_errors(tree: dict[str, Any], errors: Sequence[ErrorDetails]) -> Ite
             )
 
 
+def _is_upstream_name(tree: dict[str, Any], value: object) -> bool:
+    upstreams = tree.get("upstream")
+    return isinstance(upstreams, dict) and isinstance(value, str) and value in upstreams
+
+
 def _convert_error(tree: dict[str, Any], error: ErrorDetails) -> ConfigFinding:
     location, kind, context = error["loc"], error["type"], error.get("ctx", {})
     at = tuple(int(part) if part.isdecimal() else part for part in context.get("at", ()))
@@ -292,6 +297,8 @@ def _convert_error(tree: dict[str, Any], error: ErrorDetails) -> ConfigFinding:
         case "accord":
             on_key = location[-1] == "[key]"
             hint = context["hint"] or VALUE_HINTS.get(str(location[-1]), "")
+            if location[-1] == "fallback" and _is_upstream_name(tree, value):
+                hint = f"for a standby, write failover = {quote_value(value)} next to backends"
             return ConfigFinding(path, context["message"], hint, at_key=on_key)
         case "extra_forbidden":
             return _unknown_key_finding(path, section, value)
