@@ -93,6 +93,43 @@ def test_some_configs_keep_the_guard(admin_api: AdminHarness, kind: str, setting
     assert DRAINS[kind](admin_api).code == "would-empty"
 
 
+@pytest.mark.parametrize("kind", ["backend", "dry run", "machine"])
+@pytest.mark.parametrize(
+    ("settings", "advice"),
+    [
+        ({"standby": ""}, "for main, because it has no health check: give it one"),
+        ({"more": LOGIN}, "login checks never fail over: give it a spare backend with backup = true"),
+    ],
+    ids=["unchecked standby", "login service"],
+)
+def test_the_hint_says_why_a_standby_does_not_count(
+    admin_api: AdminHarness, kind: str, settings: dict[str, str], advice: str
+) -> None:
+    set_up_tiers(admin_api, **settings)
+
+    hint = DRAINS[kind](admin_api).plain["hint"]
+
+    assert advice in hint
+    assert "retry with --force" in hint
+
+
+@both_kinds
+def test_the_hint_names_a_standby_that_fails_its_check(admin_api: AdminHarness, kind: str) -> None:
+    set_up_tiers(admin_api)
+    FAULTS["unhealthy"](admin_api)
+
+    hint = DRAINS[kind](admin_api).plain["hint"]
+
+    assert hint.startswith("upstream standby does not count")
+    assert "passes its health check" in hint
+
+
+def test_the_hint_blames_no_standby_for_active_min(admin_api: AdminHarness) -> None:
+    set_up_tiers(admin_api, main=f'{CHECK}\nactive_min = "50%"', standby="")
+
+    assert "standby" not in drain(admin_api, "main").plain["hint"]
+
+
 def test_a_removal_keeps_the_guard(admin_api: AdminHarness) -> None:
     set_up_tiers(admin_api)
 

@@ -10,7 +10,7 @@ from lb.admin.endpoints.place_selection import Selection
 from lb.admin.peers.peer_calls import members_using_upstream
 from lb.admin.peers.tier_lock import holding_tier_lock
 from lb.admin.stats.backend_status import StatusReader
-from lb.admin.stats.tiers import TierCover
+from lb.admin.stats.tiers import TierCover, with_tier_advice
 from lb.ipc.snapshots.backend_endpoints import endpoints_of
 from lb.model import Health
 from lb.registry.describe import summarize_changes
@@ -52,13 +52,17 @@ async def _check_drain(instance: ControllerApi, selection: Selection) -> set[str
     covered = await run_in_thread(
         lambda: {name for name, harm in harms.items() if harm and cover.may_be_emptied(name)}
     )
-    details = [
-        f"{harm} ({summarize_changes(selection.backends[name])})"
+    harmed = [
+        name
         for name, harm in harms.items()
         if harm and name not in covered and await _is_in_use(instance, name)
     ]
-    if details:
-        raise ApiProblem("would-empty", f"nothing was changed: {summarize_changes(details)}", FORCE_HINT)
+    if harmed:
+        details = [f"{harms[name]} ({summarize_changes(selection.backends[name])})" for name in harmed]
+        # A machine can have thousands of upstreams, so the hint explains only the first with another tier.
+        advice = await run_in_thread(lambda: next(filter(None, map(cover.why_not_covered, harmed)), ""))
+        hint = with_tier_advice(advice, FORCE_HINT)
+        raise ApiProblem("would-empty", f"nothing was changed: {summarize_changes(details)}", hint)
     return covered
 
 

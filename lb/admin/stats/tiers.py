@@ -6,6 +6,7 @@ from functools import cached_property
 from lb.admin.controller_api import ControllerApi
 from lb.admin.stats.backend_status import StatusReader
 from lb.config.sections.schema import Config
+from lb.ipc.snapshots.worker_config import has_health_check
 from lb.model import Health
 from lb.registry.place_index import NO_PLACES, PlaceIndex
 from lb.registry.state import Registry
@@ -51,11 +52,37 @@ class TierCover:
 
         That takes proof, so a tier without a health check does not count.
         """
+        return self._is_replaceable(upstream) and self._is_covered_by(upstream, self._passes_check)
+
+    def why_not_covered(self, upstream: str) -> str:
+        """Return why the other tiers do not permit a drain, and the remedy, or "" if they do not matter."""
+        chains = self._chains.get(upstream, [])
+        if not self._is_replaceable(upstream) or all(len(chain) == 1 for chain in chains):
+            return ""
+        if upstream in self._config.auth_upstreams():
+            return (
+                f"no other tier counts for {upstream}, because login checks never fail over:"
+                " give it a spare backend with backup = true"
+            )
+        others = [[tier for tier in chain if tier != upstream] for chain in chains]
+        failing = [tiers for tiers in others if not any(map(self._passes_check, tiers))]
+        if not failing or not all(failing):  # Some clients have no other tier, so no repair would help.
+            return ""
+        tier = failing[0][0]
+        start = f"upstream {tier} does not count as a replacement for {upstream}"
+        if not has_health_check(self._config.upstream[tier].health):
+            return f'{start}, because it has no health check: give it one, such as health.path = "/healthz"'
+        return (
+            f"{start}, because it would have no backend in service that passes its health check:"
+            f" see `lb backend list {tier}`, and repair or enable one"
+        )
+
+    def _is_replaceable(self, upstream: str) -> bool:
+        """No other tier replaces the operator's own minimum, or the backends that a rollback needs."""
         configured, deploy = self._config.upstream.get(upstream), self._registry.deploys.get(upstream)
-        # No other tier replaces the operator's own minimum, or the backends that a rollback needs.
-        if configured is None or configured.active_min or (deploy is not None and deploy.is_undecided):
+        if configured is None or configured.active_min:
             return False
-        return self._is_covered_by(upstream, self._passes_check)
+        return deploy is None or not deploy.is_undecided
 
     def _is_covered_by(self, upstream: str, can_serve: Callable[[str], bool]) -> bool:
         chains = self._chains.get(upstream)
@@ -108,3 +135,8 @@ class TierCover:
             if each["health"] == Health.HEALTHY and has_passed and not is_excluded:
                 return True
         return False
+
+
+def with_tier_advice(advice: str, hint: str) -> str:
+    """Put a result of `TierCover.why_not_covered` before the general hint of a refused drain."""
+    return f"{advice}; otherwise, {hint}" if advice else hint
