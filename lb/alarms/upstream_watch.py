@@ -289,6 +289,24 @@ def _describe_outage(
     """Return what follows the upstream's name in the message, or "" if there is no outage."""
     if not backends:
         return "is down: it has no backends"
+    # The samples do not say which backend has failed. Backups without a problem of their own get no blame.
+    regular = [each for each in backends if not each.backup]
+    backups = [each for each in backends if each.backup and each.usable]
+    is_blameless = bool(backups) and not any(each.reason for each in backups)
+    if not (symptoms.is_down and regular and is_blameless):
+        return _describe_pool(backends, symptoms, wall_offset, "backend", is_panic=is_panic)
+    text = _describe_pool(regular, symptoms, wall_offset, "regular backend", is_panic=False)
+    if any(each.usable for each in regular):
+        return text
+    if symptoms.worked_at >= symptoms.failed_at:  # The alarm ends once the recovery has lasted.
+        return f"{text}; a backup has taken over"
+    return f"{text}; no backup has served a page since the last failure"
+
+
+def _describe_pool(
+    backends: Sequence[BackendStatus], symptoms: Symptoms, wall_offset: float, noun: str, *, is_panic: bool
+) -> str:
+    """Like `_describe_outage`, for at least one backend. `noun` is what each of them is called."""
     usable = sum(each.usable for each in backends)
     # A drained backend is often stopped on purpose, so it must not get the blame.
     active = [each for each in backends if each.state not in _WITHDRAWN]
@@ -296,36 +314,36 @@ def _describe_outage(
     overload_fails_checks = symptoms.is_backlogged and not usable and "timeout" in causes
     if (symptoms.is_down and usable) or overload_fails_checks:
         in_service = sum(each.usable or each.ejected or bool(_check_cause(each)) for each in backends)
-        return f"is down: {_describe_failures(in_service, usable, symptoms)}"
+        return f"is down: {_describe_failures(in_service, usable, symptoms, noun)}"
     if usable:
         return f"{AT_RISK}: it can use only {usable} of its {len(backends)} backends" if is_panic else ""
     ejected = sum(each.ejected and not _check_cause(each) for each in active)
     if ejected or not causes:
-        return f"is down: {_describe_exclusions(len(backends), ejected, len(causes))}"
+        return f"is down: {_describe_exclusions(len(backends), ejected, len(causes), noun)}"
     cause = causes[0] if len(set(causes)) == 1 else "check"
     has_worked_since = all(symptoms.worked_at + wall_offset > (each.since or 0.0) for each in backends)
     if is_panic and has_worked_since and not symptoms.is_down and not symptoms.is_suspected:
-        return f"{AT_RISK}: {_all_backends(len(causes), cause)}, although requests still succeed"
-    return f"is down: {_all_backends(len(causes), cause)}"
+        return f"{AT_RISK}: {_all_backends(len(causes), cause, noun)}, although requests still succeed"
+    return f"is down: {_all_backends(len(causes), cause, noun)}"
 
 
-def _describe_exclusions(total: int, ejected: int, unhealthy: int) -> str:
+def _describe_exclusions(total: int, ejected: int, unhealthy: int, noun: str) -> str:
     """Describe an upstream without a usable backend, if its health checks do not explain all of that."""
     if not ejected:
-        return _all_backends(total, "unusable")
-    return _all_backends(ejected + unhealthy, "mixed" if unhealthy else "ejected")
+        return _all_backends(total, "unusable", noun)
+    return _all_backends(ejected + unhealthy, "mixed" if unhealthy else "ejected", noun)
 
 
-def _describe_failures(in_service: int, usable: int, symptoms: Symptoms) -> str:
+def _describe_failures(in_service: int, usable: int, symptoms: Symptoms, noun: str) -> str:
     if symptoms.cause == "timeout":
         if symptoms.silent_s >= DOWN_AFTER_S:
-            return f"no backend has responded for {symptoms.silent_s:.0f} s"
-        return "requests that used to work get no response from its backends"
+            return f"no {noun} has responded for {symptoms.silent_s:.0f} s"
+        return f"requests that used to work get no response from its {noun}s"
     if not symptoms.cause:
         return "no request has succeeded since Accord restarted"
-    text = _all_backends(in_service, symptoms.cause)
+    text = _all_backends(in_service, symptoms.cause, noun)
     if symptoms.cause in ("error", "broken") and usable < in_service:  # The others may fail in another way.
-        text = f"{usable:,} of its {in_service:,} backends {PREDICATES[symptoms.cause][usable != 1]}"
+        text = f"{usable:,} of its {in_service:,} {noun}s {PREDICATES[symptoms.cause][usable != 1]}"
         text += ", and no other is usable"
     return f"{text}; {OVERLOAD_ADVICE}" if symptoms.is_backlogged else text
 
@@ -342,6 +360,6 @@ def _check_cause(backend: BackendStatus) -> str:
     return next((cause for start, cause in CHECK_CAUSES.items() if reason.startswith(start)), "check")
 
 
-def _all_backends(count: int, cause: str) -> str:
-    subject = {1: "its only backend", 2: "both backends"}.get(count, f"all {count:,} backends")
+def _all_backends(count: int, cause: str, noun: str) -> str:
+    subject = {1: f"its only {noun}", 2: f"both {noun}s"}.get(count, f"all {count:,} {noun}s")
     return f"{subject} {PREDICATES[cause][count != 1]}"

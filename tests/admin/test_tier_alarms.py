@@ -8,6 +8,7 @@ from admin.tier_estate import MAIN, STANDBY, close_loop, drain, eject, set_up_ti
 from harness.admin_api import AdminHarness
 from harness.peer_reports import status_report
 from harness.waiting import until
+from lb.admin.stats.backend_status import StatusReader
 from lb.admin.stats.figures import REQUEST, CounterSample, Figures
 from lb.admin.stats.recent_stats import TrafficStats
 from lb.admin.stats.slowdowns import automatic_limits, full_queues, slow_instances
@@ -71,6 +72,16 @@ def test_an_ejected_tier_is_not_called_out_of_service(admin_api: AdminHarness) -
     admin_api.ask("PUT", "/v1/upstreams/main/backends/10.0.0.3:80")
     admin_api.set_health("main", "10.0.0.3:80", Health.UNHEALTHY, "connection refused")
     assert outages(admin_api) == ["main is down: both backends are unhealthy or ejected"]
+
+
+def test_the_status_tells_the_alarms_which_backends_are_backups(admin_api: AdminHarness) -> None:
+    set_up_tiers(admin_api)
+    admin_api.ask("PUT", "/v1/upstreams/main/backends/10.0.0.3:80", {"backup": True})
+    backends = admin_api.instance.store.registry.upstreams["main"].backends
+
+    statuses = map(StatusReader(admin_api.instance, "main").status, backends.values())
+
+    assert [each.backup for each in statuses] == [False, True]
 
 
 # Readiness

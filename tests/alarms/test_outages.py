@@ -326,6 +326,43 @@ def test_effect_precedes_the_cause(backends: list[BackendStatus], symptoms: Symp
     assert finding.text == f"shop is {expected}"
 
 
+BACKUP, EJECTED = USABLE._replace(backup=True), USABLE._replace(usable=False, ejected=True)
+
+
+@pytest.mark.parametrize(
+    ("backends", "expected"),
+    [
+        ([USABLE, BACKUP], "its only regular backend returns 5xx for requests that used to work"),
+        (
+            [EJECTED, BACKUP],
+            "its only regular backend is ejected, because its requests fail;"
+            " no backup has served a page since the last failure",
+        ),
+        (
+            [USABLE, BACKUP._replace(reason="7 of its last 9 requests failed")],
+            "both backends return 5xx for requests that used to work",
+        ),
+        ([BACKUP], "its only backend returns 5xx for requests that used to work"),
+    ],
+)
+def test_a_backup_is_blamed_only_for_its_own_failures(backends: list[BackendStatus], expected: str) -> None:
+    symptoms = Symptoms(is_down=True, cause="error", worked_at=1, failed_at=40)
+
+    [finding] = upstream_findings("blog", backends, symptoms, is_panic=False)
+
+    assert finding.text == f"blog is down: {expected}"
+
+
+def test_an_outage_ends_once_the_backup_serves() -> None:
+    timeline = simulate(visits(0, 30, 5) + visits(30, 90, 5, ERROR) + visits(90, 120, 5))
+
+    def texts(at: float) -> list[str]:
+        findings = upstream_findings("blog", [EJECTED, BACKUP], timeline[at], is_panic=False)
+        return [each.text.rpartition("; ")[2] for each in findings]
+
+    assert (texts(100), texts(120)) == (["a backup has taken over"], [])
+
+
 def test_message_waits_only_if_the_remaining_backends_are_failing_their_checks() -> None:
     down = unhealthy("")
     falling = down._replace(usable=True, health="healthy")
