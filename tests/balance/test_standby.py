@@ -12,7 +12,7 @@ from lb.balance.load_figures import LEVEL_SERVED_AT, LEVEL_TRIED_AT, SELECTED_AT
 from lb.balance.outlier import INCONCLUSIVE, PASSED, REJECTED, ROUNDS, STATUS, TIMEOUT, Ejection
 from lb.balance.record_table import RECORD_WORDS, Words
 from lb.balance.standby import patience
-from lb.balance.standby.comparison import ROUNDS_MAX, UNCONFIRMED_HOLD_S, Comparison, LevelFacts, Phase
+from lb.balance.standby.comparison import ROUNDS_MAX, UNCONFIRMED_HOLD_S, LevelComparison, LevelFacts, Stage
 from lb.balance.standby.evidence import RECENT_S, RECENT_SUCCESSES, PageEvidence, Visit
 from lb.balance.standby.known_pages import KNOWN_PAGES_MAX, MEMORY_S, RENEW_S, KnownPages
 from lb.balance.standby.patience import SILENCE_S_MAX, SILENCE_S_MIN, STEP_S_MIN, Patience
@@ -207,7 +207,7 @@ type Answers = Callable[[str, Page, float], str]  # By the endpoint, the page an
 
 @dataclass
 class Outcome:
-    phase: Phase
+    stage: Stage
     seconds: float
     held_s: float
     released: int
@@ -225,8 +225,8 @@ def compare(
 ) -> Outcome:
     """Run a comparison of the endpoints a and b with s. A probe takes one tick, unless it `HANGS`."""
     waits = SHORTEST
-    comparison = Comparison("ab", "s", home, known, waits, START, is_stall=is_stall)
-    outcome, pending = Outcome(Phase.FIRST, 0.0, 0.0, 0, []), []
+    comparison = LevelComparison("ab", "s", home, known, waits, START, is_stall=is_stall)
+    outcome, pending = Outcome(Stage.FIRST, 0.0, 0.0, 0, []), []
     for tick in range(3000):
         outcome.seconds, now = tick * TICK_S, START + tick * TICK_S
         for due_at, question, result in pending:
@@ -243,8 +243,8 @@ def compare(
                 (now + waits.silence_s, question, TIMEOUT) if result == HANGS else (now, question, result)
             )
             outcome.probes.append((question.endpoint, question.page.path))
-        outcome.phase = comparison.phase
-        if comparison.phase in (Phase.KEEP, Phase.LEAVE):
+        outcome.stage = comparison.stage
+        if comparison.stage in (Stage.KEEP, Stage.LEAVE):
             return outcome
         outcome.held_s += TICK_S * comparison.holds_requests(current, now)
         outcome.released += comparison.take_release(current, now)
@@ -258,13 +258,13 @@ def without_evidence(_: float) -> LevelFacts:
 def test_a_working_home_page_costs_one_probe() -> None:
     outcome = compare(PASSED)
 
-    assert (outcome.phase, outcome.probes) == (Phase.KEEP, [("a", "/")])
+    assert (outcome.stage, outcome.probes) == (Stage.KEEP, [("a", "/")])
 
 
 def test_a_level_that_fails_every_round_between_two_passes_of_the_standby_is_left() -> None:
     outcome = compare(STATUS)
 
-    assert outcome.phase is Phase.LEAVE
+    assert outcome.stage is Stage.LEAVE
     assert (outcome.probes.count(("b", "/")), outcome.probes.count(("s", "/"))) == (ROUNDS, 2)
     assert 2 * STEP_S_MIN < outcome.seconds < 3 * STEP_S_MIN
     assert outcome.held_s == pytest.approx(outcome.seconds)
@@ -291,7 +291,7 @@ def test_a_level_that_fails_every_round_between_two_passes_of_the_standby_is_lef
     ],
 )
 def test_any_doubt_keeps_the_level(pool: Answers | str, standby: Answers | str) -> None:
-    assert compare(pool, standby).phase is Phase.KEEP
+    assert compare(pool, standby).stage is Stage.KEEP
 
 
 def test_an_api_is_judged_by_a_page_that_has_worked() -> None:
@@ -300,14 +300,14 @@ def test_an_api_is_judged_by_a_page_that_has_worked() -> None:
 
     outcome = compare(api)
 
-    assert (outcome.phase, outcome.probes[-1]) == (Phase.LEAVE, ("s", "/known"))
+    assert (outcome.stage, outcome.probes[-1]) == (Stage.LEAVE, ("s", "/known"))
     assert compare(api, facts=without_evidence).probes == [("a", "/")]
 
 
 def test_probes_alone_leave_no_level_and_held_requests_go_on_one_by_one() -> None:
     outcome = compare(STATUS, facts=without_evidence)
 
-    assert (outcome.phase, outcome.probes.count(("b", "/"))) == (Phase.KEEP, ROUNDS_MAX)
+    assert (outcome.stage, outcome.probes.count(("b", "/"))) == (Stage.KEEP, ROUNDS_MAX)
     assert 1 < outcome.released < ROUNDS_MAX
 
 
@@ -320,14 +320,14 @@ def test_one_request_tests_a_stalled_level_if_no_known_page_can() -> None:
 
 
 def test_a_standby_must_have_the_home_page_if_the_level_had_one() -> None:
-    assert compare(STATUS, REJECTED).phase is Phase.LEAVE
-    assert compare(STATUS, REJECTED, home=Page("/", is_home=True)).phase is Phase.KEEP
+    assert compare(STATUS, REJECTED).stage is Stage.LEAVE
+    assert compare(STATUS, REJECTED, home=Page("/", is_home=True)).stage is Stage.KEEP
 
 
 def test_a_frozen_standby_does_not_prolong_the_hold() -> None:
     outcome = compare(STATUS, HANGS)
 
-    assert (outcome.phase, outcome.held_s) == (Phase.KEEP, pytest.approx(UNCONFIRMED_HOLD_S, abs=0.02))
+    assert (outcome.stage, outcome.held_s) == (Stage.KEEP, pytest.approx(UNCONFIRMED_HOLD_S, abs=0.02))
 
 
 def test_a_new_request_that_is_served_keeps_the_level() -> None:
@@ -335,26 +335,26 @@ def test_a_new_request_that_is_served_keeps_the_level() -> None:
         served_at = START + 0.3 if at > 0.3 else 0.0
         return LevelFacts(served_at, served_at, has_failed=True, is_busy=False)
 
-    assert compare(STATUS, facts=facts).phase is Phase.KEEP
+    assert compare(STATUS, facts=facts).stage is Stage.KEEP
 
 
-@pytest.mark.parametrize(("last_s", "expected"), [(0.4, Phase.LEAVE), (inf, Phase.KEEP)])
-def test_responses_to_older_requests_postpone_the_verdict(last_s: float, expected: Phase) -> None:
+@pytest.mark.parametrize(("last_s", "expected"), [(0.4, Stage.LEAVE), (inf, Stage.KEEP)])
+def test_responses_to_older_requests_postpone_the_verdict(last_s: float, expected: Stage) -> None:
     outcome = compare(STATUS, facts=lambda at: LevelFacts(START + min(at, last_s), 0.0, True, False))
 
-    assert (outcome.phase, outcome.seconds > 0.9) == (expected, True)
+    assert (outcome.stage, outcome.seconds > 0.9) == (expected, True)
 
 
 def test_a_level_that_is_still_at_work_gets_the_time_to_finish() -> None:
     outcome = compare(STATUS, facts=lambda _: LevelFacts(0.0, 0.0, has_failed=True, is_busy=True))
 
-    assert (outcome.phase, outcome.seconds > SILENCE_S_MIN) == (Phase.LEAVE, True)
+    assert (outcome.stage, outcome.seconds > SILENCE_S_MIN) == (Stage.LEAVE, True)
 
 
 def test_a_silent_level_is_left_after_its_time_and_nothing_is_held_before_the_probe_stalls() -> None:
     outcome = compare(HANGS, is_stall=True, facts=without_evidence)
 
-    assert (outcome.phase, outcome.released) == (Phase.LEAVE, 0)
+    assert (outcome.stage, outcome.released) == (Stage.LEAVE, 0)
     assert SILENCE_S_MIN < outcome.held_s < outcome.seconds - STEP_S_MIN
 
 
@@ -364,13 +364,13 @@ def test_any_response_ends_a_silence() -> None:
 
     outcome = compare(HANGS, is_stall=True, facts=facts)
 
-    assert (outcome.phase, outcome.seconds) == (Phase.KEEP, pytest.approx(3, abs=0.05))
+    assert (outcome.stage, outcome.seconds) == (Stage.KEEP, pytest.approx(3, abs=0.05))
 
 
 def test_slow_requests_beside_a_broken_home_page_are_no_stall() -> None:
     outcome = compare(STATUS, is_stall=True, facts=without_evidence)
 
-    assert (outcome.phase, outcome.held_s) == (Phase.KEEP, 0)
+    assert (outcome.stage, outcome.held_s) == (Stage.KEEP, 0)
 
 
 @pytest.mark.parametrize("seed", range(200))
@@ -386,7 +386,7 @@ def test_every_comparison_ends_and_no_level_is_left_after_passing_a_probe(seed: 
     facts = LevelFacts(0.0, 0.0, has_failed=rng.random() < 0.7, is_busy=rng.random() < 0.3)
     outcome = compare(pool, is_stall=rng.random() < 0.3, facts=lambda _: facts)
 
-    assert outcome.phase is Phase.KEEP or PASSED not in given
+    assert outcome.stage is Stage.KEEP or PASSED not in given
 
 
 # --- Returning, and moving a queue ---

@@ -31,8 +31,8 @@ FIRST_RELEASE_ROUNDS: Final = 2  # Until then, requests that a retry can save ma
 _NO_FAILURES: Final = (PASSED, REJECTED, INCONCLUSIVE)
 
 
-class Phase(Enum):
-    """The state of a `Comparison`. The module docstring describes all but the last two, the verdicts."""
+class Stage(Enum):
+    """The state of a `LevelComparison`. The module docstring describes all but the last two, the verdicts."""
 
     FIRST = 1
     WITNESS = 2
@@ -78,7 +78,7 @@ class LevelFacts(NamedTuple):
     is_busy: bool  # The level has requests in flight.
 
 
-class Comparison[E, P: ProbedPage]:
+class LevelComparison[E, P: ProbedPage]:
     """
     One comparison. Call `advance` at once, whenever a probe has ended, and several times in each pause.
 
@@ -107,7 +107,7 @@ class Comparison[E, P: ProbedPage]:
         *,
         is_stall: bool,
     ) -> None:
-        self.phase = Phase.FIRST
+        self.stage = Stage.FIRST
         self.page = home
         self.cause = ""
         self.is_silent = self.is_home_useless = False
@@ -117,12 +117,12 @@ class Comparison[E, P: ProbedPage]:
         self._began_at = self._asked_at = now
         self._doubted_at = inf  # When the standby first passed.
         self._rounds = self._released = 0
-        self._batch: list[Question[E, P]] = []  # The probes of the current phase.
+        self._batch: list[Question[E, P]] = []  # The probes of the current stage.
         self._level_questions: list[Question[E, P]] = []  # Those whose success would keep the level.
 
     def holds_requests(self, facts: LevelFacts, now: float) -> bool:
         """Whether new requests wait. Long polls look like a stall, so that alone delays nobody."""
-        if self.phase is Phase.KEEP:
+        if self.stage is Stage.KEEP:
             return False
         if now >= self._doubted_at:
             return True
@@ -143,25 +143,25 @@ class Comparison[E, P: ProbedPage]:
 
     def advance(self, facts: LevelFacts, now: float) -> list[Question[E, P]]:
         """Move on as far as the results allow, and return the probes to send."""
-        if self.phase in (Phase.KEEP, Phase.LEAVE):
+        if self.stage in (Stage.KEEP, Stage.LEAVE):
             return []
         if not self._batch:
-            return self._ask_level(Phase.FIRST, [Question(self._members[0], self.page)], now)
+            return self._ask_level(Stage.FIRST, [Question(self._members[0], self.page)], now)
         if facts.served_at > self._began_at:
             self.is_home_useless |= self._rounds > 0 and not self.is_silent
-            return self._decide(Phase.KEEP)
+            return self._decide(Stage.KEEP)
         if facts.answered_at > self._began_at and (self._is_stall or self.is_silent):
-            return self._decide(Phase.KEEP)
+            return self._decide(Stage.KEEP)
         return self._continue(facts, now)
 
     def _continue(self, facts: LevelFacts, now: float) -> list[Question[E, P]]:
-        if self.phase is Phase.FIRST:
+        if self.stage is Stage.FIRST:
             return self._after_first(facts, now)
         if any(each.result in _NO_FAILURES for each in self._level_questions):
-            return self._decide(Phase.KEEP)
-        if self.phase is Phase.ROUND:
+            return self._decide(Stage.KEEP)
+        if self.stage is Stage.ROUND:
             return self._after_round(facts, now)
-        if self.phase is Phase.PAUSE:
+        if self.stage is Stage.PAUSE:
             return self._ask_members(now) if now >= self._asked_at + ROUND_PAUSE_S else []
         return self._after_witnesses(now)
 
@@ -169,23 +169,23 @@ class Comparison[E, P: ProbedPage]:
         (first,) = self._batch
         if not first.result:
             self.is_silent = now >= self._asked_at + self._patience.step_s
-            return self._ask_witnesses(Phase.WITNESS, now) if self.is_silent else []
+            return self._ask_witnesses(Stage.WITNESS, now) if self.is_silent else []
         if first.result == REJECTED and self.page.is_home:
             self.is_home_useless = True
             page = next((each for each in self._known if not each.is_home), None)
             if page is not None and facts.has_failed:
                 self.page = page
-                return self._ask_level(Phase.FIRST, [Question(first.endpoint, page)], now)
+                return self._ask_level(Stage.FIRST, [Question(first.endpoint, page)], now)
         # Whatever the result, a level that answers promptly has not stalled.
         if first.result in _NO_FAILURES or (self._is_stall and not facts.has_failed):
-            return self._decide(Phase.KEEP)
-        return self._ask_witnesses(Phase.WITNESS, now)
+            return self._decide(Stage.KEEP)
+        return self._ask_witnesses(Stage.WITNESS, now)
 
     def _after_witnesses(self, now: float) -> list[Question[E, P]]:
         if not any(shows_service(self.page, each.result) for each in self._batch):
-            return self._decide(Phase.KEEP) if all(each.result for each in self._batch) else []
-        if self.phase is Phase.CONFIRM:
-            return self._decide(Phase.LEAVE)
+            return self._decide(Stage.KEEP) if all(each.result for each in self._batch) else []
+        if self.stage is Stage.CONFIRM:
+            return self._decide(Stage.LEAVE)
         self._doubted_at = now
         return self._ask_members(now)
 
@@ -203,14 +203,14 @@ class Comparison[E, P: ProbedPage]:
         has_had_time = has_stalled or not facts.is_busy or doubted_s >= patience.finish_s
         is_quiet = now >= facts.answered_at + (ROUNDS - 1) * ROUND_PAUSE_S
         if has_evidence and has_persisted and has_had_time and is_quiet:
-            return self._ask_witnesses(Phase.CONFIRM, now)
+            return self._ask_witnesses(Stage.CONFIRM, now)
         if has_evidence:
             is_over = has_persisted and doubted_s >= patience.finish_s
         else:
             is_over = self._rounds >= ROUNDS_MAX or doubted_s >= patience.silence_s
         if is_over:
-            return self._decide(Phase.KEEP)
-        self.phase, self._asked_at = Phase.PAUSE, now
+            return self._decide(Stage.KEEP)
+        self.stage, self._asked_at = Stage.PAUSE, now
         return []
 
     def _ask_members(self, now: float) -> list[Question[E, P]]:
@@ -219,18 +219,18 @@ class Comparison[E, P: ProbedPage]:
         if not self._rounds:
             others = [each for each in self._known if each is not self.page]
             questions += [Question(members[index % len(members)], page) for index, page in enumerate(others)]
-        return self._ask_level(Phase.ROUND, questions, now)
+        return self._ask_level(Stage.ROUND, questions, now)
 
-    def _ask_level(self, phase: Phase, questions: list[Question[E, P]], now: float) -> list[Question[E, P]]:
+    def _ask_level(self, stage: Stage, questions: list[Question[E, P]], now: float) -> list[Question[E, P]]:
         self._level_questions = [each for each in self._level_questions if not each.result] + questions
-        self.phase, self._batch, self._asked_at = phase, questions, now
+        self.stage, self._batch, self._asked_at = stage, questions, now
         return questions
 
-    def _ask_witnesses(self, phase: Phase, now: float) -> list[Question[E, P]]:
-        self.phase, self._asked_at = phase, now
+    def _ask_witnesses(self, stage: Stage, now: float) -> list[Question[E, P]]:
+        self.stage, self._asked_at = stage, now
         self._batch = [Question(each, self.page) for each in self._witnesses]
         return self._batch
 
-    def _decide(self, verdict: Phase) -> list[Question[E, P]]:
-        self.phase = verdict
+    def _decide(self, verdict: Stage) -> list[Question[E, P]]:
+        self.stage = verdict
         return []

@@ -1,4 +1,4 @@
-"""Runs a `Comparison`: sends its probes, holds the upstream's requests, and reports the verdict."""
+"""Runs a `LevelComparison`: sends its probes, holds the upstream's requests, and reports the verdict."""
 
 # Not compiled: it runs only for a few requests.
 
@@ -13,10 +13,10 @@ from lb.balance.load_figures import ACTIVE, LASTING, LEVEL_ANSWERED_AT, LEVEL_SE
 from lb.balance.standby.comparison import (
     MEMBERS_MAX,
     WITNESSES_MAX,
-    Comparison,
+    LevelComparison,
     LevelFacts,
-    Phase,
     Question,
+    Stage,
 )
 from lb.balance.standby.patience import Patience, record_stall
 from lb.proxy.backends.endpoint import LiveEndpoint
@@ -53,7 +53,9 @@ class LevelCheck:
         self._members = self._sample(levels[0], MEMBERS_MAX)
         witnesses = [each for level in levels[1:] for each in self._sample(level, WITNESSES_MAX)]
         now = monotonic()
-        self.comparison = Comparison(self._members, witnesses, home, known, patience, now, is_stall=is_stall)
+        self.comparison = LevelComparison(
+            self._members, witnesses, home, known, patience, now, is_stall=is_stall
+        )
         self._timeout_s = patience.silence_s
         self._has_failed, self._on_end = has_failed, on_end
         self._reported_at = inf
@@ -75,13 +77,13 @@ class LevelCheck:
             question.page.send(tier, live, self._timeout_s, partial(self._on_result, question))
         if comparison.is_silent and not was_silent:
             record_stall(upstream.load.words, now)
-        if comparison.phase is Phase.LEAVE and self._reported_at == inf:
+        if comparison.stage is Stage.LEAVE and self._reported_at == inf:
             self._reported_at = now
             addresses = [live.id for live in self._endpoints]
             upstream.reporter.report_level(upstream, addresses, comparison.cause)
         is_serving = any(upstream.is_in_service(live) for _, live in self._members)
         is_overdue = now > self._reported_at + EJECTION_WAIT_S  # The controller hangs, or has an override.
-        if comparison.phase is Phase.KEEP or not is_serving or is_overdue:
+        if comparison.stage is Stage.KEEP or not is_serving or is_overdue:
             self._end()
             return
         self._set_holding(is_holding=comparison.holds_requests(facts, now))
