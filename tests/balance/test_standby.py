@@ -12,8 +12,15 @@ from lb.balance.load_figures import LEVEL_SERVED_AT, LEVEL_TRIED_AT, SELECTED_AT
 from lb.balance.outlier import INCONCLUSIVE, PASSED, REJECTED, ROUNDS, STATUS, TIMEOUT, Ejection
 from lb.balance.record_table import RECORD_WORDS, Words
 from lb.balance.standby import patience
-from lb.balance.standby.comparison import ROUNDS_MAX, UNCONFIRMED_HOLD_S, LevelComparison, LevelFacts, Stage
-from lb.balance.standby.evidence import RECENT_S, RECENT_SUCCESSES, PageEvidence, Visit
+from lb.balance.standby.comparison import (
+    ROUNDS_MAX,
+    UNCONFIRMED_HOLD_S,
+    LevelComparison,
+    LevelFacts,
+    ProbedPages,
+    Stage,
+)
+from lb.balance.standby.evidence import RECENT_S, RECENT_SUCCESSES, STRANGERS_MAX, PageEvidence, Visit
 from lb.balance.standby.known_pages import KNOWN_PAGES_MAX, MEMORY_S, RENEW_S, KnownPages
 from lb.balance.standby.patience import SILENCE_S_MAX, SILENCE_S_MIN, STEP_S_MIN, Patience
 from lb.balance.standby.returning import ANY_TRIAL_S, TrialRisk, is_trial_due, take_probe_turn
@@ -31,8 +38,8 @@ def words() -> Words:
 
 
 def visit_of(name: str, host: bytes = b"a") -> Visit:
-    """A name in capitals is a request with credentials."""
-    return Visit((host, "/" + name), has_credentials=name.isupper())
+    """A name in capitals is a request with credentials, and one with `!` is a write."""
+    return Visit((host, "/" + name), has_credentials=name.isupper(), is_read="!" not in name)
 
 
 def evidence_after(history: str) -> tuple[PageEvidence, float, float]:
@@ -70,6 +77,7 @@ def evidence_after(history: str) -> tuple[PageEvidence, float, float]:
         ("+cart +news +APP later -cart -news", True),
         ("+rare" + " +only" * RECENT_SUCCESSES + " -only" * ERRORS, True),
         ("+rare" + " +only" * 9 + " -only" * ERRORS, False),
+        ("+order!" + " +only" * RECENT_SUCCESSES + " -only" * ERRORS, False),
         ("+rare later +only" + " -only" * ERRORS, True),
     ],
 )
@@ -96,11 +104,14 @@ def test_one_page_on_two_hosts_is_one_page() -> None:
     assert not evidence.shows_failure(ERRORS, START, START + 1)
 
 
-def test_unknown_pages_count_on_a_site_whose_urls_hardly_repeat() -> None:
+@pytest.mark.parametrize("count", [STRANGERS_MAX - 1, STRANGERS_MAX])
+def test_many_unknown_pages_count_on_a_site_whose_urls_hardly_repeat(count: int) -> None:
     known = " ".join(f"+known{number}" for number in range(20))
-    evidence, served_at, now = evidence_after(known + "".join(f" -new{each}" for each in range(ERRORS)))
+    evidence, served_at, now = evidence_after(known + "".join(f" -new{each}" for each in range(count)))
+    unanswered = [visit_of(f"new{each}") for each in range(count)]
 
-    assert evidence.shows_failure(ERRORS, served_at, now)
+    assert evidence.shows_failure(ERRORS, served_at, now) is (count == STRANGERS_MAX)
+    assert evidence.shows_silence(unanswered, ERRORS, now) is (count == STRANGERS_MAX)
 
 
 def test_the_pages_of_a_level_that_was_left_count_again_in_its_next_outage() -> None:
@@ -219,13 +230,14 @@ def compare(
     standby: Answers | str = PASSED,
     *,
     is_stall: bool = False,
+    has_requests: bool = True,
     home: Page = HOME,
     known: Sequence[Page] = (KNOWN,),
     facts: Callable[[float], LevelFacts] = lambda _: LevelFacts(0.0, 0.0, has_failed=True, is_busy=False),
 ) -> Outcome:
     """Run a comparison of the endpoints a and b with s. A probe takes one tick, unless it `HANGS`."""
     waits = SHORTEST
-    comparison = LevelComparison("ab", "s", home, known, waits, START, is_stall=is_stall)
+    comparison = LevelComparison("ab", "s", ProbedPages(home, known, KNOWN), waits, START, is_stall=is_stall)
     outcome, pending = Outcome(Stage.FIRST, 0.0, 0.0, 0, []), []
     for tick in range(3000):
         outcome.seconds, now = tick * TICK_S, START + tick * TICK_S
@@ -247,7 +259,9 @@ def compare(
         if comparison.stage in (Stage.KEEP, Stage.LEAVE):
             return outcome
         outcome.held_s += TICK_S * comparison.holds_requests(current, now)
-        outcome.released += comparison.take_release(current, now)
+        if has_requests and comparison.wants_release(current, now):
+            comparison.record_release(now)
+            outcome.released += 1
     raise AssertionError("the comparison does not end")
 
 
@@ -316,7 +330,10 @@ def test_one_request_tests_a_level_whose_home_page_is_slow() -> None:
 
 
 def test_one_request_tests_a_stalled_level_if_no_known_page_can() -> None:
-    assert compare(HANGS, is_stall=True, known=(), facts=without_evidence).released == 1
+    tested = compare(HANGS, is_stall=True, known=(), facts=without_evidence)
+    untested = compare(HANGS, is_stall=True, known=(), facts=without_evidence, has_requests=False)
+
+    assert (tested.released, tested.stage, untested.stage) == (1, Stage.LEAVE, Stage.KEEP)
 
 
 def test_a_standby_must_have_the_home_page_if_the_level_had_one() -> None:
@@ -338,7 +355,7 @@ def test_a_new_request_that_is_served_keeps_the_level() -> None:
     assert compare(STATUS, facts=facts).stage is Stage.KEEP
 
 
-@pytest.mark.parametrize(("last_s", "expected"), [(0.4, Stage.LEAVE), (inf, Stage.KEEP)])
+@pytest.mark.parametrize(("last_s", "expected"), [(0.4, Stage.LEAVE), (6.0, Stage.LEAVE), (inf, Stage.KEEP)])
 def test_responses_to_older_requests_postpone_the_verdict(last_s: float, expected: Stage) -> None:
     outcome = compare(STATUS, facts=lambda at: LevelFacts(START + min(at, last_s), 0.0, True, False))
 

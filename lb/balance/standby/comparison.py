@@ -20,13 +20,14 @@ from math import inf
 from typing import Final, NamedTuple, Protocol
 
 from lb.balance.outlier import CONNECT_CAUSES, INCONCLUSIVE, PASSED, REJECTED, ROUNDS
-from lb.balance.standby.patience import Patience
+from lb.balance.standby.patience import FINISH_S_MAX, Patience
 
 MEMBERS_MAX: Final = 64  # The endpoints of the level that are probed.
 WITNESSES_MAX: Final = 2  # The endpoints of each later level that are probed.
 ROUND_PAUSE_S: Final = 0.25
 ROUNDS_MAX: Final = 8  # If the clients' requests have given no evidence by then, the level is kept.
 UNCONFIRMED_HOLD_S: Final = 1.0  # After an error, requests are held for this long without a working standby.
+TEST_S: Final = 1.0  # A released request that has no answer after this time confirms a stall.
 FIRST_RELEASE_ROUNDS: Final = 2  # Until then, requests that a retry can save may provide the evidence.
 _NO_FAILURES: Final = (PASSED, REJECTED, INCONCLUSIVE)
 
@@ -60,6 +61,14 @@ def shows_service(page: ProbedPage, result: str) -> bool:
     return result == PASSED or (result == REJECTED and not page.has_worked)
 
 
+class ProbedPages[P](NamedTuple):
+    """The pages for which a comparison may ask."""
+
+    home: P  # That of the request that has raised the suspicion.
+    others: Sequence[P] = ()  # Pages that have worked, and are safe to repeat on a level that still does.
+    substitute: P | None = None  # A page that has just stopped working, in case `home` gets a 404.
+
+
 class Question[E, P]:
     """One probe. The caller sends it, and sets `result` to one of `lb.balance.outlier` or to a cause."""
 
@@ -85,8 +94,6 @@ class LevelComparison[E, P: ProbedPage]:
     Args:
         members: The level's endpoints.
         witnesses: Endpoints of the later levels.
-        home: The home page of the request that has raised the suspicion.
-        known: Other pages that have worked.
         is_stall: The suspicion comes from requests without an answer, and not from a failure.
 
     Attributes:
@@ -100,23 +107,24 @@ class LevelComparison[E, P: ProbedPage]:
         self,
         members: Sequence[E],
         witnesses: Sequence[E],
-        home: P,
-        known: Sequence[P],
+        pages: ProbedPages[P],
         patience: Patience,
         now: float,
         *,
         is_stall: bool,
     ) -> None:
         self.stage = Stage.FIRST
-        self.page = home
+        self.page = pages.home
         self.cause = ""
         self.is_silent = self.is_home_useless = False
-        self._members, self._witnesses, self._known = members, witnesses, known
+        self._members, self._witnesses, self._pages = members, witnesses, pages
         self._patience = patience
         self._is_stall = is_stall
         self._began_at = self._asked_at = now
         self._doubted_at = inf  # When the standby first passed.
         self._rounds = self._released = 0
+        # `/` may always be slow, and so may the requests that have stalled. Something else must hang too.
+        self._tested_at = now if any(not each.is_home for each in pages.others) else inf
         self._batch: list[Question[E, P]] = []  # The probes of the current stage.
         self._level_questions: list[Question[E, P]] = []  # Those whose success would keep the level.
 
@@ -129,17 +137,17 @@ class LevelComparison[E, P: ProbedPage]:
         has_answered = facts.answered_at > self._began_at
         return not (self._is_stall or has_answered) and now < self._began_at + UNCONFIRMED_HOLD_S
 
-    def take_release(self, facts: LevelFacts, now: float) -> bool:
+    def wants_release(self, facts: LevelFacts, now: float) -> bool:
         """Whether one held request must go on now, because only requests can provide the missing evidence."""
-        due_s, is_needed = (FIRST_RELEASE_ROUNDS + self._released) * ROUND_PAUSE_S, not facts.has_failed
-        if self.is_silent and not self._released:
-            # `/` may always be slow. A request that hangs is lost, so known pages stand in for it in a stall.
-            due_s, is_needed = ROUND_PAUSE_S, not self._is_stall or all(each.is_home for each in self._known)
-        elif self._is_stall:
-            is_needed = False
-        is_due = is_needed and now >= self._doubted_at + due_s
-        self._released += is_due
-        return is_due
+        if self.is_silent and not self._released and (self._tested_at == inf or not self._is_stall):
+            return now >= self._doubted_at + ROUND_PAUSE_S
+        due_at = self._doubted_at + (FIRST_RELEASE_ROUNDS + self._released) * ROUND_PAUSE_S
+        return now >= due_at and not (facts.has_failed or self._is_stall)
+
+    def record_release(self, now: float) -> None:
+        """Note that a held request has gone on."""
+        self._released += 1
+        self._tested_at = min(self._tested_at, now)
 
     def advance(self, facts: LevelFacts, now: float) -> list[Question[E, P]]:
         """Move on as far as the results allow, and return the probes to send."""
@@ -172,7 +180,7 @@ class LevelComparison[E, P: ProbedPage]:
             return self._ask_witnesses(Stage.WITNESS, now) if self.is_silent else []
         if first.result == REJECTED and self.page.is_home:
             self.is_home_useless = True
-            page = next((each for each in self._known if not each.is_home), None)
+            page = self._pages.substitute
             if page is not None and facts.has_failed:
                 self.page = page
                 return self._ask_level(Stage.FIRST, [Question(first.endpoint, page)], now)
@@ -198,14 +206,15 @@ class LevelComparison[E, P: ProbedPage]:
         # Slow failures have given the level as much time as several rounds would.
         has_persisted = self._rounds >= ROUNDS or doubted_s >= ROUNDS * ROUND_PAUSE_S
         is_unreachable = all(each.result in CONNECT_CAUSES for each in self._batch)
-        has_stalled = self._is_stall and (is_unreachable or doubted_s >= patience.silence_s)
+        is_frozen = doubted_s >= patience.silence_s and now >= self._tested_at + TEST_S
+        has_stalled = self._is_stall and (is_unreachable or is_frozen)
         has_evidence = has_stalled or facts.has_failed
         has_had_time = has_stalled or not facts.is_busy or doubted_s >= patience.finish_s
         is_quiet = now >= facts.answered_at + (ROUNDS - 1) * ROUND_PAUSE_S
         if has_evidence and has_persisted and has_had_time and is_quiet:
             return self._ask_witnesses(Stage.CONFIRM, now)
         if has_evidence:
-            is_over = has_persisted and doubted_s >= patience.finish_s
+            is_over = has_persisted and doubted_s >= FINISH_S_MAX
         else:
             is_over = self._rounds >= ROUNDS_MAX or doubted_s >= patience.silence_s
         if is_over:
@@ -217,7 +226,7 @@ class LevelComparison[E, P: ProbedPage]:
         members = self._members
         questions = [Question(each, self.page) for each in members]
         if not self._rounds:
-            others = [each for each in self._known if each is not self.page]
+            others = [each for each in self._pages.others if each is not self.page]
             questions += [Question(members[index % len(members)], page) for index, page in enumerate(others)]
         return self._ask_level(Stage.ROUND, questions, now)
 

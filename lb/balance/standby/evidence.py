@@ -11,10 +11,10 @@ from math import inf
 from typing import Final, NamedTuple
 
 PAGES_MAX: Final = 256
-STRANGERS_MAX: Final = 16  # The failed pages of a run that have never worked.
+STRANGERS_MAX: Final = 16  # On a site whose URLs hardly repeat, this many unknown pages are evidence too.
 PAGES_NEEDED: Final = 2  # These come in addition to `/`, for which the probes ask.
 RECENT_S: Final = 300.0  # For this long, a page that has worked is assumed to work still.
-RECENT_SUCCESSES: Final = 50  # After this many of other pages, it is too rare to matter.
+RECENT_SUCCESSES: Final = 50  # After this many of other pages, an anonymous read is too rare to matter.
 LOGIN_RECENT_S: Final = 30.0  # The same for all requests with credentials, which no probe can imitate.
 NOVELTY_GAIN: Final = 1 / 16  # The weight of a success in the share of pages that are new.
 MOSTLY_NEW: Final = 0.5
@@ -28,13 +28,15 @@ class Visit(NamedTuple):
 
     page: Page
     has_credentials: bool = False
+    is_read: bool = True
 
 
 class _History:
     """When a page last worked, and whether it has failed since."""
 
-    def __init__(self, number: int, now: float) -> None:
+    def __init__(self, number: int, now: float, *, matters_if_rare: bool) -> None:
         self.number = number  # That of its last success, among those of all pages.
+        self.matters_if_rare = matters_if_rare
         self.worked_at = now
         self.has_failed_since = False
 
@@ -64,7 +66,10 @@ class PageEvidence:
         earlier = self._pages.pop(visit.page, None)
         self._successes += 1
         self._novelty += NOVELTY_GAIN * ((1.0 if earlier is None else 0.0) - self._novelty)
-        self._pages[visit.page] = _History(self._successes, now)
+        matters = (
+            visit.has_credentials or not visit.is_read or (earlier is not None and earlier.matters_if_rare)
+        )
+        self._pages[visit.page] = _History(self._successes, now, matters_if_rare=matters)
         if len(self._pages) > PAGES_MAX:
             del self._pages[next(iter(self._pages))]
         if visit.has_credentials:
@@ -101,9 +106,9 @@ class PageEvidence:
         """Whether a page is known to have worked at some time."""
         return page in self._pages
 
-    def failing_hosts(self) -> set[bytes]:
-        """Return the hosts on which pages have stopped working in the current run."""
-        return {host for host, _ in self._failed}
+    def failed_pages(self) -> set[Page]:
+        """Return the pages that have stopped working in the current run."""
+        return set(self._failed)
 
     def end_run(self, *, forgives: bool) -> None:
         """End the run of failures. With `forgives`, they were the level's fault, and not the pages'."""
@@ -120,8 +125,7 @@ class PageEvidence:
         """Whether the current run of failures points to the level. `errors` is `outlier.errors`."""
         if served_at > self._run_began_at or not (self._run_has_login or self._lacks_logins(now)):
             return False
-        # On a site whose URLs hardly repeat, the ordinary requests are for unknown pages.
-        if self._novelty > MOSTLY_NEW and len(self._strangers) >= min(errors, STRANGERS_MAX):
+        if self._novelty > MOSTLY_NEW and len(self._strangers) == STRANGERS_MAX:
             return True
         return self._is_enough(self._failed, self._run_length >= errors, now)
 
@@ -129,6 +133,8 @@ class PageEvidence:
         """Whether it points to the level that these requests have no answer."""
         if not (any(each.has_credentials for each in unanswered) or self._lacks_logins(now)):
             return False
+        if self._novelty > MOSTLY_NEW and len({each.page for each in unanswered}) >= STRANGERS_MAX:
+            return True
         known = {each.page for each in unanswered if each.page in self._pages}
         return self._is_enough(known, len(unanswered) >= errors, now)
 
@@ -144,7 +150,9 @@ class PageEvidence:
 
     def _has_working_page(self, excluded: set[Page], now: float) -> bool:
         for page, history in reversed(self._pages.items()):
-            if not history.has_failed_since and page not in excluded:
-                is_frequent = self._successes - history.number < RECENT_SUCCESSES
-                return is_frequent and now < history.worked_at + RECENT_S
+            if now >= history.worked_at + RECENT_S:
+                break
+            matters = history.matters_if_rare or self._successes - history.number < RECENT_SUCCESSES
+            if matters and not history.has_failed_since and page not in excluded:
+                return True
         return False

@@ -15,6 +15,7 @@ from lb.balance.standby.comparison import (
     WITNESSES_MAX,
     LevelComparison,
     LevelFacts,
+    ProbedPages,
     Question,
     Stage,
 )
@@ -41,8 +42,7 @@ class LevelCheck:
     def __init__(
         self,
         levels: Sequence[Level],
-        home: PageProbe,
-        known: Sequence[PageProbe],
+        pages: ProbedPages[PageProbe],
         patience: Patience,
         has_failed: Callable[[float], bool],
         on_end: Callable[[LevelCheck], None],
@@ -53,9 +53,7 @@ class LevelCheck:
         self._members = self._sample(levels[0], MEMBERS_MAX)
         witnesses = [each for level in levels[1:] for each in self._sample(level, WITNESSES_MAX)]
         now = monotonic()
-        self.comparison = LevelComparison(
-            self._members, witnesses, home, known, patience, now, is_stall=is_stall
-        )
+        self.comparison = LevelComparison(self._members, witnesses, pages, patience, now, is_stall=is_stall)
         self._timeout_s = patience.silence_s
         self._has_failed, self._on_end = has_failed, on_end
         self._reported_at = inf
@@ -87,8 +85,8 @@ class LevelCheck:
             self._end()
             return
         self._set_holding(is_holding=comparison.holds_requests(facts, now))
-        if comparison.take_release(facts, now):
-            release_one(upstream.dispatcher, now)
+        if comparison.wants_release(facts, now) and release_one(upstream.dispatcher, now):
+            comparison.record_release(now)
         if self._timer is None:
             self._timer = upstream.worker.loop.call_later(LOOK_EVERY_S, self._on_timer)
 

@@ -43,10 +43,11 @@ class PageProbe:
     Attributes:
         is_home: See `ProbedPage`.
         has_worked: The same. For a home page, the `LevelWatch` sets it.
+        is_harmless: It may be sent to a level that works. Even a GET of an API may, for example, take a job.
     """
 
     def __init__(self, url: Url, send: SendLevelProbe, *, is_home: bool) -> None:
         self.url = url
         self.send = send
-        self.is_home = is_home
+        self.is_home = self.is_harmless = is_home
         self.has_worked = not is_home

@@ -21,12 +21,12 @@ def start_moving(dispatcher: Dispatcher, worker: WorkerState) -> None:
         worker.loop.call_soon(_move_portion, dispatcher, worker)
 
 
-def release_one(dispatcher: Dispatcher, now: float) -> None:
-    """Send the latest of the held requests on, although the hold continues."""
+def release_one(dispatcher: Dispatcher, now: float) -> bool:
+    """Send the latest of the held requests on, although the hold continues. Return False if there is none."""
     for entry in reversed(dispatcher.queue.entries()):
         if entry.is_held:
-            entry.waiter.try_move(now)
-            return
+            return entry.waiter.try_move(now)
+    return False
 
 
 def _move_portion(dispatcher: Dispatcher, worker: WorkerState) -> None:

@@ -72,6 +72,12 @@ def home_path(head: RequestHead, policy: Upstream) -> bytes:
     return grpc.HEALTH_CHECK if is_call else b"/"
 
 
+def is_document(head: ResponseHead | None) -> bool:
+    """Whether a response is one that crawlers and link previews fetch too, and not that of an API."""
+    types = [] if head is None else header_values(head.fields.forwarded, b"content-type")
+    return all(each.lower().startswith(b"text/html") for each in types)
+
+
 def is_deliberate(head: ResponseHead) -> bool:
     """Whether an error announces maintenance, during which writes must not reach a stale copy."""
     return head.status == 503 and bool(header_values(head.fields.forwarded, b"retry-after"))

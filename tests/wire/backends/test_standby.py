@@ -19,10 +19,10 @@ from h2.errors import ErrorCodes
 from h2.events import RequestReceived
 
 from harness.wire.automatic_limit import impose_limit
-from harness.wire.cache import ask, body, install_builtin
+from harness.wire.cache import ROUTE, ask, body, install_builtin
 from harness.wire.peers import ProtocolPair, ReceivedRequest
 from harness.wire.proxy import DEADLINE_S, Connection, Origin, read_response, response, until
-from harness.wire.tcp import TCP, greeting, receive
+from harness.wire.tcp import TCP, greeting, logged, receive
 from harness.wire.tls import PEM_FILES, tls_origin
 from lb.balance.canary_analysis import GROUPS
 from lb.balance.failover import MOVES_PER_ENDPOINT
@@ -54,6 +54,7 @@ class App:
     def __init__(self, name: str) -> None:
         self.name = name
         self.fields: tuple[bytes, ...] = ()  # Further headers of its errors.
+        self.content_type = b"text/html"
         self.visits: list[bytes] = []  # The clients' requests.
         self.probes: list[bytes] = []
         self._status_of: Callable[[bytes], int] = lambda _: 200
@@ -73,7 +74,7 @@ class App:
                 status = self._status_of(request)
             if status in (FROZEN, CLOSED):
                 return
-            fields = self.fields if status >= 500 else ()
+            fields = self.fields if status >= 500 else (b"Content-Type: " + self.content_type,)
             connection.send(response(self.name.encode(), *fields, status=b"%d X" % status))
 
 
@@ -259,19 +260,48 @@ def test_a_frozen_pool_is_left_although_no_further_request_reaches_it(stack: Exi
         until(site.has_left, "the move")
 
 
-def test_an_http2_pool_that_refuses_every_stream_is_left(stack: ExitStack) -> None:
+@pytest.mark.parametrize("is_refused", [True, False], ids=["refused stream", "closed connection"])
+def test_an_http2_pool_that_takes_no_request_leaves_it_to_the_standby(
+    stack: ExitStack, is_refused: bool
+) -> None:
     def refuse(connection: Connection, _: int) -> None:
         engine = H2Connection(H2Configuration(client_side=False))
         engine.initiate_connection()
         while data := connection.sock.recv(65536):
             for event in engine.receive_data(data):
+                if isinstance(event, RequestReceived) and not is_refused:
+                    connection.send(engine.data_to_send())
+                    return
                 if isinstance(event, RequestReceived):
                     engine.reset_stream(event.stream_id, ErrorCodes.REFUSED_STREAM)
             connection.send(engine.data_to_send())
 
     first = replace(POOL, protocol="h2"), [Endpoint("a", stack.enter_context(Origin(refuse)).address)]
     with chain(first, (replace(POOL, name="standby"), [named(stack, "s")])) as tiers:
-        until(lambda: tiers.get("/cart") == "s", "the move")
+        assert tiers.get("/cart") == "s"
+        until(lambda: body(ask(tiers.proxy, "/cart", method="POST")) == b"s", "the move")
+
+
+def test_no_request_waits_for_a_cache_fetch_that_is_stuck_in_the_pool(stack: ExitStack) -> None:
+    with site_with("failover", routes=[ROUTE]) as site:
+        site.pool.answer(FROZEN)
+        site.send(stack, "/cart", "GET")
+        until(lambda: site.pool.visits, "the fetch")
+
+        site.tiers.set_down("a", "b", ejection=Ejection(monotonic(), monotonic() + 600, 1, "timeout", 0))
+
+        assert site.ask("/cart") == "200 standby"
+        assert "collapsed" not in [each.get("cache") for each in logged(site.proxy, 1)]
+
+
+def test_a_page_of_an_api_is_not_repeated_while_the_pool_may_work(stack: ExitStack) -> None:
+    with site_with("failover") as site:
+        site.pool.content_type = b"application/json"
+        site.warm_up()
+        site.freeze(stack)
+        until(lambda: len(site.pool.probes) >= 3, "the first round of probes")
+
+        assert {path_of(each) for each in site.pool.probes} == {"/"}
 
 
 def test_a_pool_that_proves_to_be_only_busy_keeps_its_held_requests(stack: ExitStack) -> None:
@@ -325,6 +355,7 @@ def test_an_api_without_a_home_page_is_left_and_returns_by_a_page_that_has_worke
         return lambda request: status if path_of(request) in PAGES else 404
 
     with site_with(kind) as site:
+        site.pool.content_type = b"application/json"
         site.pool.answer(api(200))
         site.warm_up()
         site.pool.answer(api(503))
