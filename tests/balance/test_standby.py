@@ -17,8 +17,8 @@ from lb.balance.standby.comparison import (
     UNCONFIRMED_HOLD_S,
     LevelComparison,
     LevelFacts,
+    LevelStage,
     ProbedPages,
-    Stage,
 )
 from lb.balance.standby.evidence import RECENT_S, RECENT_SUCCESSES, STRANGERS_MAX, PageEvidence, Visit
 from lb.balance.standby.known_pages import KNOWN_PAGES_MAX, MEMORY_S, RENEW_S, KnownPages
@@ -218,7 +218,7 @@ type Answers = Callable[[str, Page, float], str]  # By the endpoint, the page an
 
 @dataclass
 class Outcome:
-    stage: Stage
+    stage: LevelStage
     seconds: float
     held_s: float
     released: int
@@ -238,7 +238,7 @@ def compare(
     """Run a comparison of the endpoints a and b with s. A probe takes one tick, unless it `HANGS`."""
     waits = SHORTEST
     comparison = LevelComparison("ab", "s", ProbedPages(home, known, KNOWN), waits, START, is_stall=is_stall)
-    outcome, pending = Outcome(Stage.FIRST, 0.0, 0.0, 0, []), []
+    outcome, pending = Outcome(LevelStage.FIRST, 0.0, 0.0, 0, []), []
     for tick in range(3000):
         outcome.seconds, now = tick * TICK_S, START + tick * TICK_S
         for due_at, question, result in pending:
@@ -256,7 +256,7 @@ def compare(
             )
             outcome.probes.append((question.endpoint, question.page.path))
         outcome.stage = comparison.stage
-        if comparison.stage in (Stage.KEEP, Stage.LEAVE):
+        if comparison.stage in (LevelStage.KEEP, LevelStage.LEAVE):
             return outcome
         outcome.held_s += TICK_S * comparison.holds_requests(current, now)
         if has_requests and comparison.wants_release(current, now):
@@ -272,13 +272,13 @@ def without_evidence(_: float) -> LevelFacts:
 def test_a_working_home_page_costs_one_probe() -> None:
     outcome = compare(PASSED)
 
-    assert (outcome.stage, outcome.probes) == (Stage.KEEP, [("a", "/")])
+    assert (outcome.stage, outcome.probes) == (LevelStage.KEEP, [("a", "/")])
 
 
 def test_a_level_that_fails_every_round_between_two_passes_of_the_standby_is_left() -> None:
     outcome = compare(STATUS)
 
-    assert outcome.stage is Stage.LEAVE
+    assert outcome.stage is LevelStage.LEAVE
     assert (outcome.probes.count(("b", "/")), outcome.probes.count(("s", "/"))) == (ROUNDS, 2)
     assert 2 * STEP_S_MIN < outcome.seconds < 3 * STEP_S_MIN
     assert outcome.held_s == pytest.approx(outcome.seconds)
@@ -305,7 +305,7 @@ def test_a_level_that_fails_every_round_between_two_passes_of_the_standby_is_lef
     ],
 )
 def test_any_doubt_keeps_the_level(pool: Answers | str, standby: Answers | str) -> None:
-    assert compare(pool, standby).stage is Stage.KEEP
+    assert compare(pool, standby).stage is LevelStage.KEEP
 
 
 def test_an_api_is_judged_by_a_page_that_has_worked() -> None:
@@ -314,14 +314,14 @@ def test_an_api_is_judged_by_a_page_that_has_worked() -> None:
 
     outcome = compare(api)
 
-    assert (outcome.stage, outcome.probes[-1]) == (Stage.LEAVE, ("s", "/known"))
+    assert (outcome.stage, outcome.probes[-1]) == (LevelStage.LEAVE, ("s", "/known"))
     assert compare(api, facts=without_evidence).probes == [("a", "/")]
 
 
 def test_probes_alone_leave_no_level_and_held_requests_go_on_one_by_one() -> None:
     outcome = compare(STATUS, facts=without_evidence)
 
-    assert (outcome.stage, outcome.probes.count(("b", "/"))) == (Stage.KEEP, ROUNDS_MAX)
+    assert (outcome.stage, outcome.probes.count(("b", "/"))) == (LevelStage.KEEP, ROUNDS_MAX)
     assert 1 < outcome.released < ROUNDS_MAX
 
 
@@ -333,18 +333,18 @@ def test_one_request_tests_a_stalled_level_if_no_known_page_can() -> None:
     tested = compare(HANGS, is_stall=True, known=(), facts=without_evidence)
     untested = compare(HANGS, is_stall=True, known=(), facts=without_evidence, has_requests=False)
 
-    assert (tested.released, tested.stage, untested.stage) == (1, Stage.LEAVE, Stage.KEEP)
+    assert (tested.released, tested.stage, untested.stage) == (1, LevelStage.LEAVE, LevelStage.KEEP)
 
 
 def test_a_standby_must_have_the_home_page_if_the_level_had_one() -> None:
-    assert compare(STATUS, REJECTED).stage is Stage.LEAVE
-    assert compare(STATUS, REJECTED, home=Page("/", is_home=True)).stage is Stage.KEEP
+    assert compare(STATUS, REJECTED).stage is LevelStage.LEAVE
+    assert compare(STATUS, REJECTED, home=Page("/", is_home=True)).stage is LevelStage.KEEP
 
 
 def test_a_frozen_standby_does_not_prolong_the_hold() -> None:
     outcome = compare(STATUS, HANGS)
 
-    assert (outcome.stage, outcome.held_s) == (Stage.KEEP, pytest.approx(UNCONFIRMED_HOLD_S, abs=0.02))
+    assert (outcome.stage, outcome.held_s) == (LevelStage.KEEP, pytest.approx(UNCONFIRMED_HOLD_S, abs=0.02))
 
 
 def test_a_new_request_that_is_served_keeps_the_level() -> None:
@@ -352,11 +352,13 @@ def test_a_new_request_that_is_served_keeps_the_level() -> None:
         served_at = START + 0.3 if at > 0.3 else 0.0
         return LevelFacts(served_at, served_at, has_failed=True, is_busy=False)
 
-    assert compare(STATUS, facts=facts).stage is Stage.KEEP
+    assert compare(STATUS, facts=facts).stage is LevelStage.KEEP
 
 
-@pytest.mark.parametrize(("last_s", "expected"), [(0.4, Stage.LEAVE), (6.0, Stage.LEAVE), (inf, Stage.KEEP)])
-def test_responses_to_older_requests_postpone_the_verdict(last_s: float, expected: Stage) -> None:
+@pytest.mark.parametrize(
+    ("last_s", "expected"), [(0.4, LevelStage.LEAVE), (6.0, LevelStage.LEAVE), (inf, LevelStage.KEEP)]
+)
+def test_responses_to_older_requests_postpone_the_verdict(last_s: float, expected: LevelStage) -> None:
     outcome = compare(STATUS, facts=lambda at: LevelFacts(START + min(at, last_s), 0.0, True, False))
 
     assert (outcome.stage, outcome.seconds > 0.9) == (expected, True)
@@ -365,13 +367,13 @@ def test_responses_to_older_requests_postpone_the_verdict(last_s: float, expecte
 def test_a_level_that_is_still_at_work_gets_the_time_to_finish() -> None:
     outcome = compare(STATUS, facts=lambda _: LevelFacts(0.0, 0.0, has_failed=True, is_busy=True))
 
-    assert (outcome.stage, outcome.seconds > SILENCE_S_MIN) == (Stage.LEAVE, True)
+    assert (outcome.stage, outcome.seconds > SILENCE_S_MIN) == (LevelStage.LEAVE, True)
 
 
 def test_a_silent_level_is_left_after_its_time_and_nothing_is_held_before_the_probe_stalls() -> None:
     outcome = compare(HANGS, is_stall=True, facts=without_evidence)
 
-    assert (outcome.stage, outcome.released) == (Stage.LEAVE, 0)
+    assert (outcome.stage, outcome.released) == (LevelStage.LEAVE, 0)
     assert SILENCE_S_MIN < outcome.held_s < outcome.seconds - STEP_S_MIN
 
 
@@ -381,13 +383,13 @@ def test_any_response_ends_a_silence() -> None:
 
     outcome = compare(HANGS, is_stall=True, facts=facts)
 
-    assert (outcome.stage, outcome.seconds) == (Stage.KEEP, pytest.approx(3, abs=0.05))
+    assert (outcome.stage, outcome.seconds) == (LevelStage.KEEP, pytest.approx(3, abs=0.05))
 
 
 def test_slow_requests_beside_a_broken_home_page_are_no_stall() -> None:
     outcome = compare(STATUS, is_stall=True, facts=without_evidence)
 
-    assert (outcome.stage, outcome.held_s) == (Stage.KEEP, 0)
+    assert (outcome.stage, outcome.held_s) == (LevelStage.KEEP, 0)
 
 
 @pytest.mark.parametrize("seed", range(200))
@@ -403,7 +405,7 @@ def test_every_comparison_ends_and_no_level_is_left_after_passing_a_probe(seed: 
     facts = LevelFacts(0.0, 0.0, has_failed=rng.random() < 0.7, is_busy=rng.random() < 0.3)
     outcome = compare(pool, is_stall=rng.random() < 0.3, facts=lambda _: facts)
 
-    assert outcome.stage is Stage.KEEP or PASSED not in given
+    assert outcome.stage is LevelStage.KEEP or PASSED not in given
 
 
 # --- Returning, and moving a queue ---

@@ -32,7 +32,7 @@ FIRST_RELEASE_ROUNDS: Final = 2  # Until then, requests that a retry can save ma
 _NO_FAILURES: Final = (PASSED, REJECTED, INCONCLUSIVE)
 
 
-class Stage(Enum):
+class LevelStage(Enum):
     """The state of a `LevelComparison`. The module docstring describes all but the last two, the verdicts."""
 
     FIRST = 1
@@ -113,7 +113,7 @@ class LevelComparison[E, P: ProbedPage]:
         *,
         is_stall: bool,
     ) -> None:
-        self.stage = Stage.FIRST
+        self.stage = LevelStage.FIRST
         self.page = pages.home
         self.cause = ""
         self.is_silent = self.is_home_useless = False
@@ -130,7 +130,7 @@ class LevelComparison[E, P: ProbedPage]:
 
     def holds_requests(self, facts: LevelFacts, now: float) -> bool:
         """Whether new requests wait. Long polls look like a stall, so that alone delays nobody."""
-        if self.stage is Stage.KEEP:
+        if self.stage is LevelStage.KEEP:
             return False
         if now >= self._doubted_at:
             return True
@@ -151,25 +151,25 @@ class LevelComparison[E, P: ProbedPage]:
 
     def advance(self, facts: LevelFacts, now: float) -> list[Question[E, P]]:
         """Move on as far as the results allow, and return the probes to send."""
-        if self.stage in (Stage.KEEP, Stage.LEAVE):
+        if self.stage in (LevelStage.KEEP, LevelStage.LEAVE):
             return []
         if not self._batch:
-            return self._ask_level(Stage.FIRST, [Question(self._members[0], self.page)], now)
+            return self._ask_level(LevelStage.FIRST, [Question(self._members[0], self.page)], now)
         if facts.served_at > self._began_at:
             self.is_home_useless |= self._rounds > 0 and not self.is_silent
-            return self._decide(Stage.KEEP)
+            return self._decide(LevelStage.KEEP)
         if facts.answered_at > self._began_at and (self._is_stall or self.is_silent):
-            return self._decide(Stage.KEEP)
+            return self._decide(LevelStage.KEEP)
         return self._continue(facts, now)
 
     def _continue(self, facts: LevelFacts, now: float) -> list[Question[E, P]]:
-        if self.stage is Stage.FIRST:
+        if self.stage is LevelStage.FIRST:
             return self._after_first(facts, now)
         if any(each.result in _NO_FAILURES for each in self._level_questions):
-            return self._decide(Stage.KEEP)
-        if self.stage is Stage.ROUND:
+            return self._decide(LevelStage.KEEP)
+        if self.stage is LevelStage.ROUND:
             return self._after_round(facts, now)
-        if self.stage is Stage.PAUSE:
+        if self.stage is LevelStage.PAUSE:
             return self._ask_members(now) if now >= self._asked_at + ROUND_PAUSE_S else []
         return self._after_witnesses(now)
 
@@ -177,23 +177,23 @@ class LevelComparison[E, P: ProbedPage]:
         (first,) = self._batch
         if not first.result:
             self.is_silent = now >= self._asked_at + self._patience.step_s
-            return self._ask_witnesses(Stage.WITNESS, now) if self.is_silent else []
+            return self._ask_witnesses(LevelStage.WITNESS, now) if self.is_silent else []
         if first.result == REJECTED and self.page.is_home:
             self.is_home_useless = True
             page = self._pages.substitute
             if page is not None and facts.has_failed:
                 self.page = page
-                return self._ask_level(Stage.FIRST, [Question(first.endpoint, page)], now)
+                return self._ask_level(LevelStage.FIRST, [Question(first.endpoint, page)], now)
         # Whatever the result, a level that answers promptly has not stalled.
         if first.result in _NO_FAILURES or (self._is_stall and not facts.has_failed):
-            return self._decide(Stage.KEEP)
-        return self._ask_witnesses(Stage.WITNESS, now)
+            return self._decide(LevelStage.KEEP)
+        return self._ask_witnesses(LevelStage.WITNESS, now)
 
     def _after_witnesses(self, now: float) -> list[Question[E, P]]:
         if not any(shows_service(self.page, each.result) for each in self._batch):
-            return self._decide(Stage.KEEP) if all(each.result for each in self._batch) else []
-        if self.stage is Stage.CONFIRM:
-            return self._decide(Stage.LEAVE)
+            return self._decide(LevelStage.KEEP) if all(each.result for each in self._batch) else []
+        if self.stage is LevelStage.CONFIRM:
+            return self._decide(LevelStage.LEAVE)
         self._doubted_at = now
         return self._ask_members(now)
 
@@ -212,14 +212,14 @@ class LevelComparison[E, P: ProbedPage]:
         has_had_time = has_stalled or not facts.is_busy or doubted_s >= patience.finish_s
         is_quiet = now >= facts.answered_at + (ROUNDS - 1) * ROUND_PAUSE_S
         if has_evidence and has_persisted and has_had_time and is_quiet:
-            return self._ask_witnesses(Stage.CONFIRM, now)
+            return self._ask_witnesses(LevelStage.CONFIRM, now)
         if has_evidence:
             is_over = has_persisted and doubted_s >= FINISH_S_MAX
         else:
             is_over = self._rounds >= ROUNDS_MAX or doubted_s >= patience.silence_s
         if is_over:
-            return self._decide(Stage.KEEP)
-        self.stage, self._asked_at = Stage.PAUSE, now
+            return self._decide(LevelStage.KEEP)
+        self.stage, self._asked_at = LevelStage.PAUSE, now
         return []
 
     def _ask_members(self, now: float) -> list[Question[E, P]]:
@@ -228,18 +228,20 @@ class LevelComparison[E, P: ProbedPage]:
         if not self._rounds:
             others = [each for each in self._pages.others if each is not self.page]
             questions += [Question(members[index % len(members)], page) for index, page in enumerate(others)]
-        return self._ask_level(Stage.ROUND, questions, now)
+        return self._ask_level(LevelStage.ROUND, questions, now)
 
-    def _ask_level(self, stage: Stage, questions: list[Question[E, P]], now: float) -> list[Question[E, P]]:
+    def _ask_level(
+        self, stage: LevelStage, questions: list[Question[E, P]], now: float
+    ) -> list[Question[E, P]]:
         self._level_questions = [each for each in self._level_questions if not each.result] + questions
         self.stage, self._batch, self._asked_at = stage, questions, now
         return questions
 
-    def _ask_witnesses(self, stage: Stage, now: float) -> list[Question[E, P]]:
+    def _ask_witnesses(self, stage: LevelStage, now: float) -> list[Question[E, P]]:
         self.stage, self._asked_at = stage, now
         self._batch = [Question(each, self.page) for each in self._witnesses]
         return self._batch
 
-    def _decide(self, verdict: Stage) -> list[Question[E, P]]:
+    def _decide(self, verdict: LevelStage) -> list[Question[E, P]]:
         self.stage = verdict
         return []

@@ -15,9 +15,9 @@ from lb.balance.standby.comparison import (
     WITNESSES_MAX,
     LevelComparison,
     LevelFacts,
+    LevelStage,
     ProbedPages,
     Question,
-    Stage,
 )
 from lb.balance.standby.patience import Patience, record_stall
 from lb.proxy.backends.endpoint import LiveEndpoint
@@ -75,13 +75,13 @@ class LevelCheck:
             question.page.send(tier, live, self._timeout_s, partial(self._on_result, question))
         if comparison.is_silent and not was_silent:
             record_stall(upstream.load.words, now)
-        if comparison.stage is Stage.LEAVE and self._reported_at == inf:
+        if comparison.stage is LevelStage.LEAVE and self._reported_at == inf:
             self._reported_at = now
             addresses = [live.id for live in self._endpoints]
             upstream.reporter.report_level(upstream, addresses, comparison.cause)
         is_serving = any(upstream.is_in_service(live) for _, live in self._members)
         is_overdue = now > self._reported_at + EJECTION_WAIT_S  # The controller hangs, or has an override.
-        if comparison.stage is Stage.KEEP or not is_serving or is_overdue:
+        if comparison.stage is LevelStage.KEEP or not is_serving or is_overdue:
             self._end()
             return
         self._set_holding(is_holding=comparison.holds_requests(facts, now))
