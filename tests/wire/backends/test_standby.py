@@ -215,7 +215,7 @@ def test_a_get_that_fails_during_the_comparison_is_saved(stack: ExitStack, kind:
         seen = len(site.pool.visits)
         clients = [site.send(stack, path, "GET") for path in PAGES[:2]]
         until(lambda: len(site.pool.visits) == seen + 2, "both requests")
-        site.proxy.await_ticks(2)
+        site.await_hold()
 
         site.pool.answer(503)
 
