@@ -136,8 +136,7 @@ class OutageDetector:
         for each in failures:
             self._add_failure(each, now)
         for row in rows:
-            for each in row["responses"]:
-                self._add_response(each, now)
+            self._add_responses(row, now)
         if not self._evidence and self.down_since is None:
             return
         has_recovered = self._drop_refuted(now)
@@ -206,6 +205,12 @@ class OutageDetector:
             del self._evidence[own[-1]]
         elif len(self._evidence) >= EVIDENCE_MAX:
             self._evidence.popitem()
+
+    def _add_responses(self, row: UpstreamSamples, now: float) -> None:
+        if row["late"]:
+            self.responded_at = now
+        for each in row["responses"]:
+            self._add_response(each, now)
 
     def _add_response(self, sample: RequestSample, now: float) -> None:
         self.responded_at = now

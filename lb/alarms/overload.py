@@ -2,10 +2,11 @@
 Decides from samples of its requests whether an upstream's backends are overloaded. This module does no I/O.
 
 Overloaded backends respond later and later until the clients give up, whereas hung ones stop at once.
-An overload therefore starts only with late responses, but timeouts alone continue it.
+An overload therefore starts only with late responses, even if their clients have left, but timeouts alone
+continue it.
 """
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Sequence
 from math import exp, inf
 from typing import Final, NamedTuple
@@ -30,6 +31,13 @@ REJECTED_FRACTION: Final = 0.1
 SEVERE_FRACTION: Final = 1 / 3
 MINUTE_S: Final = 60.0
 PAUSE_S: Final = 20.0
+HELD_PATHS_MAX: Final = 3  # The paths that an alarm names.
+HELD_PATH_CHARS_MAX: Final = 40
+HELD_MIN: Final = 3  # A path must have been held this often, so that no single client's URL is shown.
+
+
+def _shorten(path: str) -> str:
+    return path if len(path) <= HELD_PATH_CHARS_MAX else f"{path[:HELD_PATH_CHARS_MAX]}..."
 
 
 class RequestCounts(NamedTuple):
@@ -60,6 +68,20 @@ class OverloadDetector:
         self._updated_at = -inf
         self._late_at = -inf
         self._counts = dict.fromkeys(("prompt", "late", "timeout", "queue"), 0.0)
+        self._too_late = 0.0  # The sampled responses whose clients had left.
+        self._failed = self._failed_writes = 0.0
+        self._held: dict[str, float] = {}  # By path.
+
+    @property
+    def fails_writes(self) -> bool:
+        """Whether most failed requests are of a kind that the automatic limit may not hold."""
+        return 2 * self._failed_writes > self._failed
+
+    @property
+    def held_paths(self) -> tuple[str, ...]:
+        """The paths of which the automatic limit has held the most requests."""
+        most = Counter(self._held).most_common(HELD_PATHS_MAX)
+        return tuple(sorted(_shorten(path) for path, count in most if count >= HELD_MIN))
 
     @property
     def is_rejecting(self) -> bool:
@@ -80,15 +102,31 @@ class OverloadDetector:
             elif sample["result"] in counts:
                 counts[sample["result"]] += weight
         self._counts = counts
+        self._count_causes(rows, decay)
         delayed = counts["late"] + counts["timeout"]
         total = delayed + counts["prompt"]
         # A busy site always has a few late responses.
-        if counts["late"] >= max(LATE_RESPONSES_MIN, LATE_FRACTION * total):
+        if counts["late"] >= max(LATE_RESPONSES_MIN, LATE_FRACTION * total) or (
+            self._too_late >= LATE_RESPONSES_MIN
+        ):
             self._late_at = now
         if self.is_backlogged:
             self.is_backlogged = delayed >= max(1, END_FRACTION * total)
         elif now - self._late_at <= ONSET_S:
             self.is_backlogged = delayed >= max(AFFECTED_MIN, START_FRACTION * total)
+
+    def _count_causes(self, rows: Sequence[UpstreamSamples], decay: float) -> None:
+        too_late = sum(is_working_page(each) and self._is_late(each) for row in rows for each in row["late"])
+        # The end of a stall also brings such responses, but others then arrive in time.
+        is_serving = any(is_working_page(each) for row in rows for each in row["responses"])
+        self._too_late = 0.0 if is_serving else decay * self._too_late + too_late
+        self._failed = decay * self._failed + sum(row["failure_count"] for row in rows)
+        self._failed_writes = decay * self._failed_writes + sum(row["failed_writes"] for row in rows)
+        held = {path: decay * count for path, count in self._held.items() if count >= 1}
+        for row in rows:
+            for path, count in row["held"].items():
+                held[path] = held.get(path, 0.0) + count
+        self._held = held
 
     def _count_last_minute(self, rows: Sequence[UpstreamSamples], now: float) -> None:
         if rows:

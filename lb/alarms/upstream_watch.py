@@ -50,6 +50,10 @@ CHECK_CAUSES: Final = {
 }
 _WITHDRAWN: Final = (State.DRAINING, State.DISABLED, DRAINED)  # By the operator.
 OVERLOAD_ADVICE: Final = "unless a dependency such as the database is slow, add backends"
+WRITES_ADVICE: Final = (
+    "the automatic limit spares requests that change something, such as POST, "
+    "so against a flood of them, set limits.requests_per_backend"
+)
 
 
 class Symptoms(NamedTuple):
@@ -75,6 +79,8 @@ class Symptoms(NamedTuple):
     needs_page: bool = False
     is_severe: bool = False
     last_minute: RequestCounts = RequestCounts()
+    fails_writes: bool = False
+    held_paths: tuple[str, ...] = ()
 
 
 class _Detectors:
@@ -105,6 +111,8 @@ class _Detectors:
             needs_page=outage.needs_page,
             is_severe=overload.is_severe,
             last_minute=overload.last_minute,
+            fails_writes=overload.fails_writes,
+            held_paths=overload.held_paths,
         )
 
 
@@ -255,16 +263,26 @@ def upstream_findings(
         yield Finding(DOWN, name, f"{name} {detail}", detail, delay_s)
     if effect := limit or _describe_overload(symptoms):
         # Wherever the text is shown, `full_queues` already gives the limit's figures, for all members.
-        summary = "Accord holds back the excess requests" if limit else effect
-        text = f"the backends of {name} are overloaded: {summary}; {OVERLOAD_ADVICE}"
+        summary = _describe_held(symptoms.held_paths) if limit else effect
+        text = f"the backends of {name} are overloaded: {summary}; {_overload_advice(symptoms)}"
         yield Finding(OVERLOADED, name, text, effect)
+
+
+def _describe_held(paths: Sequence[str]) -> str:
+    return "Accord holds back the excess requests" + (f", mainly for {', '.join(paths)}" if paths else "")
+
+
+def _overload_advice(symptoms: Symptoms) -> str:
+    needs_limit = symptoms.is_backlogged and symptoms.fails_writes
+    return f"{WRITES_ADVICE}; {OVERLOAD_ADVICE}" if needs_limit else OVERLOAD_ADVICE
 
 
 def _describe_overload(symptoms: Symptoms) -> str:
     """Return the effect of an overload without an automatic limit, which waits until clients give up."""
     if symptoms.is_backlogged and not symptoms.is_severe:
         return "most requests take several times as long as usual, or time out"
-    return "many requests fail in the queue" if symptoms.is_rejecting or symptoms.is_severe else ""
+    is_rejecting = symptoms.is_rejecting or symptoms.is_severe
+    return "many recent requests have failed in the queue" if is_rejecting else ""
 
 
 def delay_for_pending_checks(backends: Iterable[BackendStatus]) -> float:
@@ -345,7 +363,7 @@ def _describe_failures(in_service: int, usable: int, symptoms: Symptoms, noun: s
     if symptoms.cause in ("error", "broken") and usable < in_service:  # The others may fail in another way.
         text = f"{usable:,} of its {in_service:,} {noun}s {PREDICATES[symptoms.cause][usable != 1]}"
         text += ", and no other is usable"
-    return f"{text}; {OVERLOAD_ADVICE}" if symptoms.is_backlogged else text
+    return f"{text}; {_overload_advice(symptoms)}" if symptoms.is_backlogged else text
 
 
 def is_silent_to_checks(backend: BackendStatus) -> bool:

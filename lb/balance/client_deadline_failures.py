@@ -29,9 +29,14 @@ def may_result_from_deadline(outcome: Failure | int) -> bool:
     return outcome in _ABORTS if isinstance(outcome, Failure) else outcome >= 500
 
 
+def has_reached_deadline(waited: float, timeout: float) -> bool:
+    """Whether a client's `timeout` is as good as over."""
+    return waited >= timeout * MARGIN
+
+
 def failed_at_client_deadline(outcome: Failure | int, waited: float, timeout: float) -> bool:
     """Whether an attempt that ended with `outcome` after `waited` seconds ran into `timeout`."""
-    if waited < timeout * MARGIN or not may_result_from_deadline(outcome):
+    if not has_reached_deadline(waited, timeout) or not may_result_from_deadline(outcome):
         return False
     return not isinstance(outcome, Failure) or waited < timeout + LATE_S
 

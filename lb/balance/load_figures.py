@@ -65,6 +65,9 @@ BUSY_S: Final = 19  # The longest silence after which it has proved to be only b
 BUSY_UNTIL: Final = 20  # Until this time, BUSY_S is valid.
 LEVEL_PROBED_AT: Final = 21  # When a level that has been left was last probed.
 LEVEL_TRIED_AT: Final = 22  # When it last got a client's request as a trial.
+# These are for `lb.balance.overload.patience`.
+AVERAGE_PATIENCE_S: Final = 23  # The moving average of the waits after which clients have given up.
+LONGEST_PATIENCE_S: Final = 24  # The longest one in the queue, during the current trial.
 
 FLOOR_S: Final = 0.01  # With this, a few milliseconds make no difference.
 TOLERANCE: Final = 0.4  # The SLOWNESS that has no effect, which is a factor of 1.5.

@@ -19,6 +19,12 @@ _UNITS: Final = {
     b"request-timeout": 1.0,  # draft-thomson-hybi-http-timeout
     b"x-request-timeout": 1.0,
 }
+_READING_METHODS: Final = frozenset(b"GET HEAD OPTIONS TRACE PROPFIND REPORT SEARCH QUERY".split())
+
+
+def is_useless_without_client(head: RequestHead) -> bool:
+    """Whether nothing is lost if a request never reaches a backend after its client has left."""
+    return head.method in _READING_METHODS or client_timeout(head.fields.forwarded) != inf
 
 
 def expects_prompt_response(head: RequestHead) -> bool:

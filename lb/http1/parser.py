@@ -69,12 +69,11 @@ _NEVER_NOMINATED: Final = frozenset(
 # Methods that change response framing (RFC 9112 6.3), and the method of the HTTP/2 preface. A
 # case-insensitive server would treat `head` as HEAD, while the proxy would wait for a body.
 _SPECIAL_METHODS: Final = frozenset({b"CONNECT", b"HEAD", b"PRI"})
-# HTTP equivalents of the gRPC status codes. The client chooses the deadline, so DEADLINE_EXCEEDED
-# maps to 408 and not to 504.
+# HTTP equivalents of the gRPC status codes, as in google/rpc/code.proto.
 _GRPC_TO_HTTP: Final = {
     b"%d" % status: same
     for status, same in enumerate(
-        (200, 499, 500, 400, 408, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401)
+        (200, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401)
     )
 }
 # The trailers with which gRPC libraries end a successful call.

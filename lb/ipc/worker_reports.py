@@ -78,9 +78,14 @@ class Timing(TypedDict):
 
 
 class TimedRecord(AccessRecord):
-    """A request's access log record and its timing. A TCP connection has no timing."""
+    """
+    A request's access log record and its timing. A TCP connection has no timing.
+
+    In a list of requests, `failed` marks those that count in `lb_failures_total`.
+    """
 
     timing: NotRequired[Timing]
+    failed: NotRequired[bool]
 
 
 class PathTime(TypedDict):
@@ -203,10 +208,19 @@ class RequestSample(TypedDict):
 
 
 class UpstreamSamples(TypedDict):
-    """The numbers of a worker's responses below 500 and of its failed requests, and a sample of each."""
+    """
+    The numbers of a worker's responses below 500 and of its failed requests, and a sample of each.
+
+    `late` is a sample of the responses that arrived after their clients had given up. Of the failures,
+    `failed_writes` are those that the automatic limit may not hold. `held` counts the requests that it has
+    held, by the pattern of their paths.
+    """
 
     upstream: str
     response_count: int
     failure_count: int
     responses: list[RequestSample]
     failures: list[RequestSample]
+    late: list[RequestSample]
+    failed_writes: int
+    held: dict[str, int]

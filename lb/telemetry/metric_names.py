@@ -74,9 +74,10 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_failures_total": _counter(
         f"{BACKEND} method code outcome",
         "Requests that got a 5xx or an aborted response, or whose client gave up after waiting about a second"
-        " or more for a backend (499). A gRPC status counts as its HTTP equivalent. The `backend` and"
-        " `outcome` labels describe the last attempt. The outcome `ok` means that the backend itself returned"
-        " the 5xx or, with 499, that it responded after the client had left.",
+        " or more for a backend, or until its deadline (499). A gRPC status counts as its HTTP equivalent,"
+        " and `DEADLINE_EXCEEDED` as 504, unless a stream has sent messages until its deadline. The"
+        " `backend` and `outcome` labels describe the last attempt. The outcome `ok` means that the backend"
+        " itself returned the 5xx or, with 499, that it responded after the client had left.",
     ),
     "lb_request_duration_seconds": _histogram(
         "route upstream",

@@ -9,8 +9,7 @@ RECORD_FIELDS: Final = (
     "end", "ended", "first_byte_s", "host", "listener_name", "method", "minor", "raw_headers", "plugin",
     "request_id", "response_headers", "reused", "route_name", "scheme", "seconds", "site_name",
     "status", "target", "tries", "upstream_name", "delays", "user", "tls_version", "backend_error",
-    "failover",
-    "grpc_status",
+    "failover", "grpc_status", "has_failed",
 )  # fmt: skip
 TCP_VERSION: Final = 4  # The `minor` of a TCP connection, which follows those of the HTTP versions.
 
@@ -129,6 +128,7 @@ class Record:
     ended: float  # Unix time, in seconds
     seconds: float  # duration
     end: str  # the access log's `outcome`
+    has_failed: bool  # whether it counts in `lb_failures_total`
     # The request and its client.
     request_id: bytes
     client_address: str
@@ -209,7 +209,7 @@ class TcpRecord(Record):
         self.delays = None
         self.tries = []
         self.backend_error = self.failover = ""
-        self.reused = False
+        self.reused = self.has_failed = False
         self.closed_by = ""  # The side that closed first: `client`, `backend` or `proxy`.
 
     def copy(self) -> Record:

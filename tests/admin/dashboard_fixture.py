@@ -435,6 +435,7 @@ def exchange(seconds_ago: float, path: str, status: int, end: str, **more: Any) 
         "tries": [{"backend": "10.0.1.22:9000", "duration_ms": 30.2, "outcome": end}],
         "reused": False,
         "outcome": end,
+        **({"failed": True} if status >= 500 else {}),
         **more,
     }
 

@@ -340,8 +340,8 @@ def test_login_challenges_are_not_failures_on_the_overview(view: View, fake: Sam
 
 def test_requests_whose_clients_gave_up_are_failures_on_the_overview(view: View, fake: SampleAdmin) -> None:
     requests = [
-        dashboard_fixture.exchange(age, path, 499, "client_closed") | {"duration_ms": waited_ms}
-        for age, (path, waited_ms) in enumerate([("/cancelled", 40), ("/abandoned", 8000)])
+        dashboard_fixture.exchange(age, path, 499, "client_closed", **more)
+        for age, (path, more) in enumerate([("/cancelled", {}), ("/abandoned", {"failed": True})])
     ]
     fake.respond("GET /v1/requests", dashboard_fixture.exchanges() | {"requests": requests})
 

@@ -123,7 +123,8 @@ def test_slow_instance_is_named() -> None:
         ({"lb_queue_rejections_total": 2}, "its queue is full (4 recently rejected)"),
         (
             {"lb_automatic_limit": 4, "lb_queue_length": 3, "lb_backend_requests_total": 60},
-            "the automatic limit admits 8 requests at a time and holds 6; per second, 12.0 are served",
+            "in the last 10 s, 12.0 requests per second were served and 0.0 failed. "
+            "Requests that now wait for the automatic limit: 6",
         ),
     ],
 )

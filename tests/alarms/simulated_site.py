@@ -8,6 +8,8 @@ from typing import NamedTuple
 
 from lb.alarms.monitor import NOTIFYING_REFRESH_S
 from lb.alarms.upstream_watch import Symptoms, UpstreamWatch
+from lb.balance.verdict import has_failed, judge
+from lb.http.request_kind import request_kind
 from lb.http1.parser import parse_request_head, parse_response_head
 from lb.proxy.records.result_sampler import ResultSampler
 from lb.telemetry.request_record import Record
@@ -22,6 +24,7 @@ class Result(NamedTuple):
     status: int = 200
     outcome: str = "ok"
     seconds: float = 0.05
+    late_s: float = 0.0  # If set, the backend responds after this time, although the client has left.
 
 
 OK = Result()
@@ -39,6 +42,7 @@ class Request(NamedTuple):
     client: str
     target: str
     result: Result = OK
+    method: str = "GET"
 
 
 def steady(
@@ -71,14 +75,20 @@ def simulate(
 
 def finish(sampler: ResultSampler, request: Request) -> None:
     """Add a request for the upstream `shop` to a sampler, as a worker does."""
-    head = parse_request_head(f"GET {request.target} HTTP/1.1\r\nHost: a\r\n\r\n".encode(), None, 8192, 100)
-    status, outcome, seconds = request.result
+    text = f"{request.method} {request.target} HTTP/1.1\r\nHost: a\r\n\r\n"
+    head = parse_request_head(text.encode(), None, 8192, 100)
+    status, outcome, seconds, late_s = request.result
     record = Record()
     record.upstream_name, record.host, record.client_address = "shop", b"a", request.client
     record.seconds, record.first_byte_s, record.cache = seconds, seconds, ""
     record.failover = ""
-    if status == 499:
+    if status == 499 and has_failed(judge(outcome, status, seconds), seconds):
         sampler.add_abandoned(record, head, seconds)
+    if late_s:
+        record.first_byte_s = late_s
+        sampler.add_late(record, head, RESPONSE)
+    if outcome == "queue_timeout":
+        sampler.add_held(record, request_kind(head.method, head.target))
     sampler.add_finished(record, head, RESPONSE if outcome == "ok" else None, status, outcome)
 
 

@@ -272,6 +272,57 @@ def test_automatic_limit_raises_the_alarm_with_its_figures() -> None:
     assert "it holds 7" not in finding.text  # The status and the dashboard would show it twice.
 
 
+@pytest.mark.parametrize(
+    ("late_s", "cause"), [(0, "no backend has responded"), (9, "all 3 backends are overloaded")]
+)
+def test_backends_that_respond_after_their_clients_have_left_are_overloaded(
+    late_s: float, cause: str
+) -> None:
+    symptoms = simulate(visits(0, 60, 10) + visits(60, 130, 10, ABANDONED._replace(late_s=late_s)))[130]
+
+    down, *_ = upstream_findings("shop", [USABLE] * 3, symptoms, is_panic=False)
+
+    assert down.detail.startswith(f"is down: {cause}")
+
+
+def test_the_end_of_a_stall_is_no_overload() -> None:
+    stalled = visits(60, 85, 10, ABANDONED)
+    stalled[-20:] = [each._replace(result=ABANDONED._replace(late_s=9)) for each in stalled[-20:]]
+
+    timeline = simulate(visits(0, 60, 10) + stalled + visits(88, 120, 10))
+
+    assert not any(each.is_backlogged for each in timeline.values())
+
+
+def test_jobs_that_no_client_has_ever_waited_for_are_no_overload() -> None:
+    timeline = simulate(visits(0, 90, 10, ABANDONED._replace(late_s=9)))
+
+    assert not any(each.is_backlogged for each in timeline.values())
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+def test_a_flood_of_writes_names_the_setting_that_it_needs(method: str) -> None:
+    requests = visits(0, 60, 10) + visits(60, 130, 10, ABANDONED._replace(late_s=9))
+    symptoms = simulate(each._replace(method=method) for each in requests)[130]
+
+    findings = upstream_findings("shop", [USABLE], symptoms, is_panic=False)
+
+    assert ["set limits.requests_per_backend" in each.text for each in findings] == [method == "POST"] * 2
+
+
+def test_the_alarm_names_the_paths_that_are_held_but_its_notification_does_not() -> None:
+    held = Result(503, "queue_timeout", 1)
+    paths = ["/search?q=a", "/api/v1/orders/17", "/search?q=b"]
+    requests = [*steady(0, 10, 9, lambda n: (str(n), paths[n % 3], held)), Request(8, "a", "/secret", held)]
+
+    [finding] = upstream_findings(
+        "shop", [USABLE], simulate(requests)[10], is_panic=False, limit="it holds 7"
+    )
+
+    assert "holds back the excess requests, mainly for /api/v1/orders, /search;" in finding.text
+    assert finding.detail == "it holds 7"
+
+
 def test_overload_within_the_limit_is_no_outage_and_ends() -> None:
     timeline = simulate(visits(0, 120, 20) + visits(0, 60, 10, Result(503, "queue_timeout", 1)))
 

@@ -42,6 +42,7 @@ def record(**changes: Any) -> Record:
         "delays": None,
         "status": 200,
         "grpc_status": 0,
+        "has_failed": False,
         "response_headers": b"",
         "plugin": "",
         "cache": "",

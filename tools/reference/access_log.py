@@ -44,6 +44,7 @@ EXAMPLE: Final = {
     "backend_error": "",
     "failover": "",
     "grpc_status": 0,
+    "has_failed": False,
     "site_name": "",
     "route_name": "shop",
     "scheme": b"https",

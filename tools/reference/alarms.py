@@ -87,7 +87,9 @@ On an idle site, a client that can make a working page fail can therefore cause 
 ## Overload
 
 An instance raises `upstream-overloaded` if its queue rejects a tenth of the requests.
-It also does so if three quarters of the pages take over a second, and three times as long as usual.
+It also does so if three quarters of the pages take over a second, and three times as long as usual,
+or once a trial of the [automatic limit](limits.md#the-automatic-limit) has found a backlog.
+`lb status` then names the paths that are held most, and a notification does not.
 The alarm is sent once rejections have lasted a minute, and were a third of its requests.
 A slow database is a common cause, so check it before you add backends.
 

@@ -48,11 +48,11 @@ def automatic_limits(figures: Figures) -> dict[str, str]:
         if _had_good_response(code, outcome):
             successes[upstream] -= rate
     texts = {}
-    for key, limit in sorted(limits.items()):
+    for key in sorted(limits):
         served, failed = max(0.0, successes[key[0]]), failures[key[0]]
         texts[key[0]] = (
-            f"the automatic limit admits {limit:,.0f} requests at a time and holds {held.get(key, 0):,.0f}; "
-            f"per second, {served:,.1f} are served and {failed:,.1f} fail"
+            f"in the last {figures.window_s:.0f} s, {served:,.1f} requests per second were served and "
+            f"{failed:,.1f} failed. Requests that now wait for the automatic limit: {held.get(key, 0):,.0f}"
         )
     return texts
 
@@ -78,7 +78,8 @@ def full_queues(figures: Figures) -> dict[str, str]:
         details = ", ".join(f"{each[key]:.0f} {what}" for what, each in counts.items() if key in each)
         problem = "its queue is full" if key in rejected else "requests wait in its queue"
         texts[key[0]] = (
-            f"upstream {key[0]}: {problem} ({details}), because its backends are unavailable or at "
-            "their concurrency limit; restore or add backends, and raise the limit only if they are not busy"
+            f"upstream {key[0]}: {problem} ({details}), because its backends are unavailable, too slow "
+            "or at limits.requests_per_backend; restore or add backends, and raise that setting only if they "
+            "are not busy"
         )
     return texts

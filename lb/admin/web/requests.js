@@ -7,7 +7,6 @@ import { ask } from "./session.js";
 
 const EVERY_MS = 3000;
 const BRIEF = 5;
-const ABANDONED_MS = 3000; // A client that leaves sooner has not given up on the backend.
 const ALL_INSTANCES = "instance=*";
 const PHASES = {
   client_ms: "client", plugins_ms: "plugins", queue_ms: "queue", connect_ms: "connecting", backend_ms: "backend", sending_ms: "sending",
@@ -105,14 +104,11 @@ function isDue(table) {
   return true;
 }
 
-// These count in the "Errors" tile. The Requests view also lists refusals, such as login challenges.
-const isError = ({ status, outcome, duration_ms: waited }) =>
-  status >= 500 || outcome.startsWith("backend_") || (status === 499 && waited >= ABANDONED_MS);
-
 export async function followFailures() {
   if (!isDue(brief)) return;
   const { requests } = await ask(`/v1/requests?${new URLSearchParams({ instance: selectedInstance() })}`);
-  brief.update(requests.filter(isError).slice(0, BRIEF));
+  // Only these count in the "Errors" tile. The Requests view also lists refusals, such as login challenges.
+  brief.update(requests.filter((each) => each.failed).slice(0, BRIEF));
 }
 
 export async function followRequests() {

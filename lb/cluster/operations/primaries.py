@@ -51,7 +51,7 @@ DECIDE_INTERVAL_S: Final = 0.1  # The interval of decisions while a switch waits
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class PrimaryVerdict:
     """
     The leader's reply to a report.
 
@@ -66,7 +66,7 @@ class Verdict:
     stalled: bool = False
 
 
-class ReportPrimaries(Call[Verdict], method="report_primaries"):
+class ReportPrimaries(Call[PrimaryVerdict], method="report_primaries"):
     """Give the leader the caller's view of each upstream that has `primary`."""
 
     views: Annotated[dict[str, View], Field(max_length=PRIMARY_UPSTREAMS_MAX)]
@@ -85,7 +85,7 @@ class PrimaryAgreement:
         self._on_lease = on_lease
         self._views: dict[str, View] = {}
         self._lease_until = -inf
-        self._verdict, self._verdict_at = Verdict(), -inf
+        self._verdict, self._verdict_at = PrimaryVerdict(), -inf
         self._arbiter: tuple[Replica, int, Arbiter] | None = None  # With its log and its term.
         self._failing_since = inf  # When the first of the current run of failed commits began.
         self._is_report_due = self._is_decision_due = False
@@ -100,13 +100,13 @@ class PrimaryAgreement:
         await self._tasks.close()
 
     def rpc_handler(self) -> RpcHandler:
-        async def handle(request: ReportPrimaries, caller: PeerIdentity) -> Verdict:
+        async def handle(request: ReportPrimaries, caller: PeerIdentity) -> PrimaryVerdict:
             return self._on_report(caller.member, request.views)
 
         return RpcHandler(ReportPrimaries, handle)
 
     @property
-    def verdict(self) -> Verdict | None:
+    def verdict(self) -> PrimaryVerdict | None:
         """The leader's last reply, or None if it is outdated."""
         return self._verdict if monotonic() - self._verdict_at < LEASE_S else None
 
@@ -147,7 +147,7 @@ class PrimaryAgreement:
             with suppress(NoQuorum, PeerRefused, PeerTimeout, PeerUnreachable):
                 self._verdict, self._verdict_at = await self._send_report(), monotonic()
 
-    async def _send_report(self) -> Verdict:
+    async def _send_report(self) -> PrimaryVerdict:
         member = self._member
         if member.leader == NO_MEMBER:
             raise NoQuorum("the cluster currently has no leader")
@@ -169,14 +169,14 @@ class PrimaryAgreement:
             self._arbiter, self._failing_since = (replica, replica.term, Arbiter(monotonic())), inf
         return self._arbiter
 
-    def _on_report(self, member: int, views: Mapping[str, View]) -> Verdict:
+    def _on_report(self, member: int, views: Mapping[str, View]) -> PrimaryVerdict:
         replica, _, arbiter = self._require_arbiter()
         now, members = monotonic(), _members_of(replica)
         arbiter.on_report(member, views, now)
         self._is_decision_due = True
         self._waiters.notify()
         counted = {name: arbiter.views_of(name, members, now) for name in views}
-        return Verdict(
+        return PrimaryVerdict(
             {name: tuple(candidates(each)) for name, each in counted.items()},
             tuple(
                 name

@@ -35,6 +35,7 @@ class Subqueue:
 
     def __init__(self, workers: int) -> None:
         self._workers = workers
+        self._entries: dict[QueuedRequest, None] = {}  # In the order of their arrival.
         self._clients: dict[str, _WaitingClient] = {}  # In the order of their next turns.
         # A heap of the clients by their newness, which also has outdated items. It is built on demand.
         self._by_newness: list[tuple[float, str]] = []
@@ -47,24 +48,25 @@ class Subqueue:
         client = self._clients.get(entry.client)
         if client is None:
             client = self._clients[entry.client] = _WaitingClient(entry.queued_at)
-        client.entries[entry] = None
+        client.entries[entry] = self._entries[entry] = None
         self._rank_again(entry.client)
 
     def remove(self, entry: QueuedRequest) -> None:
         """Remove a request, which must be in the subqueue."""
         entries = self._clients[entry.client].entries
-        del entries[entry]
+        del entries[entry], self._entries[entry]
         if entries:
             self._rank_again(entry.client)
         else:
             del self._clients[entry.client]
 
-    def first(self, *, is_newest_first: bool) -> QueuedRequest | None:
-        """Return the request whose turn it is, or None if the subqueue is empty."""
+    def first(self, *, is_newest_first: bool, patient_before: float = -inf) -> QueuedRequest | None:
+        """Return the request whose turn it is, or None if there is none. See `UpstreamQueue` for the rest."""
         if not self._clients:
             return None
         if is_newest_first:
-            return self._newest_client().newest()
+            oldest = next(iter(self._entries))
+            return oldest if oldest.queued_at < patient_before else self._newest_client().newest()
         return next(iter(next(iter(self._clients.values())).entries))
 
     def end_turn(self, name: str, now: float) -> None:

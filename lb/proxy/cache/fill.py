@@ -314,6 +314,9 @@ class CacheFill(ResponseFilter):
         # If a plugin holds or has replaced the response, the request could still be retried.
         return self._entry is not None and not self._exchange.awaiting_response
 
+    def can_replace_failure(self) -> bool:
+        return self._stale is not None and self._stale.is_usable_on_error(monotonic())
+
     def try_continue_without_client(self) -> bool:
         exchange, fetches = self._exchange, self._cache.shared.background
         is_wanted = exchange.has_backend and self.needs_response_without_client()

@@ -1,18 +1,21 @@
 """
-Decides whether a backend is to blame for an error response, a failed attempt or a client that has left.
+Judges an error response, a failed attempt or a client that has left, and whether a backend is to blame.
 
-`lb.balance.failure_attribution` has the rules, and this module gathers the facts that they need.
-A request that succeeds never gets here. Times are monotonic, in seconds.
+`lb.balance.verdict` and `lb.balance.failure_attribution` have the rules, and this module gathers the facts
+that they need. Times are monotonic, in seconds.
 """
 
 from collections.abc import Callable
 from typing import Final
 
-from lb.balance.failure_attribution import Fault, classify_outcome
+from lb.balance.client_deadline_failures import has_reached_deadline
+from lb.balance.failure_attribution import LOWEST_STATUS, Fault, classify_outcome
 from lb.balance.outlier import ABANDONED
 from lb.balance.retry import Failure
+from lb.balance.verdict import CLIENT_CLOSED, Verdict, fails_deploy, has_failed, judge
 from lb.http.long_lived import is_long_poll
-from lb.http1.client_timeout import client_timeout
+from lb.http.message import RequestHead
+from lb.http1.client_timeout import client_timeout, expects_prompt_response
 from lb.http2.grpc import may_be_streaming_rpc
 from lb.proxy.backends.attempts import Attempts
 from lb.proxy.backends.endpoint import LiveEndpoint
@@ -20,7 +23,6 @@ from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.clients.client import Client
 from lb.proxy.exchanges.attempt_rules import is_excused_by_client_deadline
 from lb.proxy.interfaces.backend import BackendExchange, ResponseSource
-from lb.proxy.records.result_sampler import has_waited_in_vain
 from lb.proxy.sockets.deadlines import NEVER
 
 # How long one side must keep the other waiting to be blamed for its leaving. A client that
@@ -32,6 +34,32 @@ UNANSWERED_S: Final = 0.25
 
 RecordOutcome = Callable[[LiveEndpoint, Fault, str, float], None]
 """Reports the current attempt to outlier detection, given its endpoint, fault, cause and time."""
+
+
+def verdict_on(head: RequestHead, outcome: str, status: int, waited_s: float) -> Verdict:
+    """Like `judge`, with the timeout in the request's headers."""
+    has_succeeded = outcome == "ok" and status < LOWEST_STATUS
+    return judge(outcome, status, waited_s, NEVER if has_succeeded else client_timeout(head.fields.forwarded))
+
+
+def verdict_on_attempt(
+    head: RequestHead, outcome: str, status: int, waited_s: float, fault: Fault
+) -> Verdict:
+    """Like `verdict_on`, for an attempt whose `fault` is known. `status` is 0 without a response."""
+    verdict = verdict_on(head, outcome, status, waited_s if status else 0.0)
+    if fault is Fault.BACKEND and verdict is Verdict.REJECTED:  # The status is in `outlier.statuses`.
+        return Verdict.ERROR
+    # A failure at the client's deadline is no reason to eject a backend, but it remains a failure.
+    return Verdict.CANCELLED if fault is Fault.NEUTRAL and verdict is not Verdict.TIMED_OUT else verdict
+
+
+def status_of_call(exchange: BackendExchange, status: int, now: float) -> int:
+    """Return what the HTTP equivalent of a gRPC status means, given the client's deadline."""
+    if status not in (499, 504):  # Servers end a call at its deadline with either.
+        return status
+    if not has_reached_deadline(now - exchange.started, client_timeout(exchange.head.fields.forwarded)):
+        return status
+    return 408 if exchange.body_out else 504  # A stream may well send messages until its deadline.
 
 
 def judge_response(
@@ -91,6 +119,7 @@ class ClientWait:
         self._attempts = attempts
         self._now = now
         self.backend_s = self.unanswered_s = 0.0
+        self._has_deadline = client_timeout(exchange.head.fields.forwarded) != NEVER
         # While the client is paused, the response may be there already: we are not reading it.
         if attempts.endpoint is None or not exchange.awaiting_response or client.write_paused:
             return
@@ -98,7 +127,7 @@ class ClientWait:
         if not is_long_poll(exchange.head):
             self.backend_s = now - attempts.started if backend is None else backend.wait_time(now)
             self.unanswered_s = self.backend_s
-        elif backend is not None and client_timeout(exchange.head.fields.forwarded) != NEVER:
+        elif backend is not None and self._has_deadline:
             self.unanswered_s = backend.wait_time(now)
 
     @property
@@ -112,9 +141,28 @@ class ClientWait:
         return self._now - exchange.started
 
     @property
+    def vain_s(self) -> float:
+        """The `waited_s` of a verdict on a request that ends now."""
+        exchange = self._exchange
+        has_asked = exchange.request_complete or may_be_streaming_rpc(exchange.head.fields.forwarded)
+        if self._has_deadline and has_asked and not exchange.body_out:
+            # A gRPC call has no answer until its first message, but many servers send their headers at once.
+            waited_s = self._now - exchange.started
+            timeout_s = client_timeout(exchange.head.fields.forwarded)
+            if has_reached_deadline(waited_s, timeout_s):
+                return waited_s
+        if self.is_abandoned:  # The backend may have stopped reading an upload.
+            return max(self.backend_s, self.total_s)
+        return self.total_s if expects_prompt_response(exchange.head) else 0.0
+
+    def verdict(self, outcome: str = CLIENT_CLOSED) -> Verdict:
+        """Return the verdict on a request that ends now with this `outcome`, before its response has."""
+        return verdict_on(self._exchange.head, outcome, 0, self.vain_s)
+
+    @property
     def is_in_vain(self) -> bool:
         """Whether the request has failed if its client leaves now."""
-        return has_waited_in_vain(self._exchange.head, self.total_s)
+        return has_failed(self.verdict(), self.vain_s)
 
     @property
     def is_abandoned(self) -> bool:
@@ -123,17 +171,18 @@ class ClientWait:
 
     def sample_if_unanswered(self) -> None:
         """Tell the alarms of a complete request whose client leaves before the response."""
-        exchange = self._exchange
-        is_queued = self._attempts.queued is not None
-        exchange.worker.results.add_abandoned(exchange, exchange.head, self.total_s, is_queued=is_queued)
+        exchange, is_queued = self._exchange, self._attempts.is_failed_by_queue()
+        if self.is_in_vain:
+            exchange.worker.results.add_abandoned(exchange, exchange.head, self.vain_s, is_queued=is_queued)
 
     def report_departure(self, record_outcome: RecordOutcome, *, is_open_stream: bool) -> None:
         """Count the client's departure against the backend if it came after a long wait."""
         exchange, attempts, waited_s, now = self._exchange, self._attempts, self.backend_s, self._now
+        verdict = self.verdict()
         # A deploy judges a whole version, so the wait for a place on it counts too.
-        if attempts.queued is not None and now - attempts.queued.queued_at > ABANDONED_S:
+        if fails_deploy(verdict, self.vain_s):
             attempts.report_unserved(attempts.queued)
-        attempts.record_give_up(self.unanswered_s, now)
+        attempts.record_give_up(verdict, self.unanswered_s, now)
         endpoint = attempts.endpoint
         if endpoint is None:
             return
@@ -145,6 +194,4 @@ class ClientWait:
             record_outcome(endpoint, Fault.SUCCESS, ABANDONED, now)
         if self.is_abandoned:
             exchange.worker.view[endpoint.errors["abandoned"]] += 1
-        queue_s = 0.0 if exchange.delays is None else exchange.delays.queue_s
-        if waited_s > 0 and queue_s + waited_s > ABANDONED_S:
-            attempts.report_to_deploy(Fault.REQUEST, 0, 0.0, now)
+        attempts.report_to_deploy(verdict, self.vain_s, now)

@@ -3,7 +3,7 @@ Samples the results of proxied requests, from which the controller detects outag
 
 The controller takes the samples every few seconds. Only an upstream's first requests in each such period are
 examined, and the others are merely counted. Failures have their own sample, so that a flood of either kind
-cannot hide the other. URLs and client addresses leave the worker only as checksums.
+cannot hide the other. The URLs and client addresses of samples leave the worker only as checksums.
 """
 
 import re
@@ -14,18 +14,18 @@ from lb.balance.retry import Failure
 from lb.http.long_lived import is_streaming
 from lb.http.message import RequestHead, ResponseHead, header_values
 from lb.http.request_kind import is_auxiliary_path
-from lb.http1.client_timeout import expects_prompt_response
+from lb.http1.client_timeout import is_useless_without_client
 from lb.ipc.worker_reports import RequestResult, RequestSample, UpstreamSamples
 from lb.net.ip import subscriber_network
 from lb.telemetry.request_record import Record
-from lb.telemetry.slow_paths import PATH_BYTES_MAX, page_pattern
+from lb.telemetry.slow_paths import PATH_BYTES_MAX, page_pattern, path_pattern
 
 # The size of each sample. With many busy upstreams, it shrinks to a share of `SHARED_SAMPLES`.
 SAMPLES_MAX: Final = 32
 SAMPLES_MIN: Final = 2
 SHARED_SAMPLES: Final = 256
 CLIENT_FAILURES_MAX: Final = 8  # One client must not fill the sample of failures.
-GAVE_UP_S: Final = 0.9  # A client that leaves sooner has probably changed its mind.
+HELD_KINDS_MAX: Final = 16
 
 _FAILURES: Final[dict[str, RequestResult]] = {  # By outcome.
     Failure.REFUSED.value: "refused",
@@ -53,9 +53,12 @@ class _Period:
     def __init__(self) -> None:
         self.response_count = 0
         self.failure_count = 0
+        self.failed_writes = 0
         self.responses: list[RequestSample] = []
         self.failures: list[RequestSample] = []
         self.failures_by_client: dict[str, int] = {}
+        self.late: list[RequestSample] = []
+        self.held: dict[bytes, int] = {}  # By `request_kind`.
 
 
 class ResultSampler:
@@ -80,8 +83,7 @@ class ResultSampler:
             if failure := "error" if outcome == "ok" else _FAILURES.get(outcome):
                 self._add_failure(record, head, failure, record.seconds)
         elif outcome == "ok" or status == 101 or (response is not None and is_streaming(head, response)):
-            upstream = record.failover or record.upstream_name
-            period = self._periods.get(upstream) or self._start_period(upstream)
+            period = self._period_of(record)
             period.response_count += 1
             if period.response_count <= self._size:
                 result = _classify_response(head, response, status)
@@ -93,8 +95,20 @@ class ResultSampler:
         self, record: Record, head: RequestHead, waited_s: float, *, is_queued: bool = False
     ) -> None:
         """Add a complete request whose client has left before the response."""
-        if has_waited_in_vain(head, waited_s):
-            self._add_failure(record, head, "queue" if is_queued else "timeout", waited_s)
+        self._add_failure(record, head, "queue" if is_queued else "timeout", waited_s)
+
+    def add_late(self, record: Record, head: RequestHead, response: ResponseHead) -> None:
+        """Add the response to a request that `add_abandoned` has counted."""
+        period = self._period_of(record)
+        if len(period.late) < self._size and response.effective_status < 500:
+            result = _classify_response(head, response, response.effective_status)
+            period.late.append(_sample(record, head, result, record.first_byte_s or 0.0))
+
+    def add_held(self, record: Record, kind: bytes) -> None:
+        """Count a request of this `request_kind`, which the automatic limit holds."""
+        held = self._period_of(record).held
+        if kind in held or len(held) < HELD_KINDS_MAX:
+            held[kind] = held.get(kind, 0) + 1
 
     def take(self) -> list[UpstreamSamples]:
         """Return the samples, and start a new period."""
@@ -107,18 +121,24 @@ class ResultSampler:
                 failure_count=each.failure_count,
                 responses=each.responses,
                 failures=each.failures,
+                late=each.late,
+                failed_writes=each.failed_writes,
+                held=_by_path(each.held),
             )
             for name, each in periods.items()
         ]
 
-    def _start_period(self, upstream: str) -> _Period:
-        period = self._periods[upstream] = _Period()
+    def _period_of(self, record: Record) -> _Period:
+        upstream = record.failover or record.upstream_name
+        period = self._periods.get(upstream)
+        if period is None:
+            period = self._periods[upstream] = _Period()
         return period
 
     def _add_failure(self, record: Record, head: RequestHead, result: RequestResult, seconds: float) -> None:
-        upstream = record.failover or record.upstream_name
-        period = self._periods.get(upstream) or self._start_period(upstream)
+        period = self._period_of(record)
         period.failure_count += 1
+        period.failed_writes += not is_useless_without_client(head)
         if len(period.failures) >= self._size:
             return
         client = subscriber_network(record.client_address)
@@ -128,9 +148,12 @@ class ResultSampler:
             period.failures.append(_sample(record, head, result, seconds))
 
 
-def has_waited_in_vain(head: RequestHead, waited_s: float) -> bool:
-    """Return whether it is a failure if the client leaves after this wait, as it is not for a long poll."""
-    return waited_s >= GAVE_UP_S and expects_prompt_response(head)
+def _by_path(kinds: dict[bytes, int]) -> dict[str, int]:
+    counts: dict[str, int] = {}
+    for kind, count in kinds.items():
+        path = path_pattern(kind.partition(b" ")[2])
+        counts[path] = counts.get(path, 0) + count
+    return counts
 
 
 def _classify_response(head: RequestHead, response: ResponseHead | None, status: int) -> RequestResult:

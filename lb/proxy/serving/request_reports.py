@@ -72,7 +72,10 @@ def _cut(value: bytes) -> bytes:
 
 def _entries(log: AccessLogWriter, records: list[Record]) -> list[dict[str, Any]]:
     lines = log.json_lines(records)
-    return [_add_timing(orjson.loads(line), each.delays) for line, each in zip(lines, records, strict=True)]
+    return [
+        _add_timing(orjson.loads(line), each.delays) | ({"failed": True} if each.has_failed else {})
+        for line, each in zip(lines, records, strict=True)
+    ]
 
 
 def _add_timing(entry: dict[str, Any], delays: Delays | None) -> dict[str, Any]:

@@ -82,10 +82,8 @@ def test_a_collapse_ends_and_is_reported(daemon: Make) -> None:
             until(lambda: limit_of(one), "the automatic limit")
             await_service(served)
 
-            status = lb(one, "status").out
-            assert re.search(r"the automatic limit admits \d+ requests at a time and holds \d+", status), (
-                status
-            )
+            status = until(lambda: "for /page" in (text := lb(one, "status").out) and text, "the held path")
+            assert re.search(r"now wait for the automatic limit: \d+", status), status
             assert "requests_per_backend" not in status
             for pid in one.workers():  # One of them decides.
                 os.kill(pid, signal.SIGKILL)
@@ -97,3 +95,18 @@ def test_a_collapse_ends_and_is_reported(daemon: Make) -> None:
         until(lambda: not limit_of(one) and "has ended" in overload_events(one)[-1], "the end of the limit")
         assert overload_events(one)[0].startswith("app: the automatic limit has started")
         assert "upstream app: the automatic limit has started" in one.log()
+
+
+def test_an_overloaded_pool_is_limited_and_not_left_for_its_standby(daemon: Make) -> None:
+    with (
+        ThreadPoolExecutor(1) as worker,
+        closing(SingleWorker(worker)) as backend,
+        closing(Backend("spare")) as spare,
+    ):
+        standby = f'failover = "spare"\n[upstream.spare]\nbackends = "{spare.address}"'
+        one = daemon(config_of([backend], standby, 'upstream = "app"')).start()
+        with crowd(one) as served:
+            until(lambda: limit_of(one), "the automatic limit")
+            await_service(served)
+
+        assert not re.search(r"^lb_failovers_total.* [1-9]", one.admin("/metrics").text, re.M)

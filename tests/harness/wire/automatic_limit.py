@@ -6,6 +6,7 @@ from time import monotonic
 from harness.wire.proxy import Proxy, until
 from lb.balance.load_figures import WATCHED_UNTIL
 from lb.balance.overload.figures import BEFORE_TRIAL_S, GOVERNED_AT, GOVERNOR, PLACE_S, PLACES
+from lb.balance.overload.kinds import RequestKinds
 from lb.balance.record_table import RecordLease
 
 
@@ -22,6 +23,13 @@ def impose_limit(proxy: Proxy, places: float, place_s: float = inf, before_trial
 
     proxy.call(govern)
     until(lambda: proxy.call(lambda: upstream.overload.places == places), "the automatic limit")
+    proxy.call(lambda: collapse(upstream.overload._watch.kinds))
+
+
+def collapse(kinds: RequestKinds) -> None:
+    """Let requests for many paths fail, so that the limit holds those for any new path."""
+    for number in range(8):
+        kinds.record(b"GET /failed-%d" % number, 0.0, 5.0, 5.0, is_served=False, is_limited=False)
 
 
 def await_queue(proxy: Proxy, length: int) -> None:

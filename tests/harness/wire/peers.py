@@ -17,6 +17,7 @@ import h11
 import pytest
 from h2.config import H2Configuration
 from h2.connection import H2Connection
+from h2.errors import ErrorCodes
 from h2.events import DataReceived, RequestReceived, StreamEnded, StreamReset
 
 from harness.wire.proxy import Connection, Origin, Proxy
@@ -163,6 +164,10 @@ class ReceivedRequest:
         """Abort the response."""
         self.to.abandon(self)
 
+    def cancel(self) -> None:
+        """Reset the HTTP/2 stream, as a gRPC server does at the client's deadline."""
+        self.to.abandon(self, ErrorCodes.CANCEL)
+
     def respond(self, body: bytes = b"ok", *fields: Field, status: int = 200) -> None:
         """Send a complete response with Content-Length."""
         self.begin(status, (b"content-length", b"%d" % len(body)), *fields)
@@ -292,8 +297,8 @@ class Http2Backend:
             self._h2.end_stream(asked.stream)
         self._flush()
 
-    def abandon(self, asked: ReceivedRequest) -> None:
-        self._h2.reset_stream(asked.stream, 2)
+    def abandon(self, asked: ReceivedRequest, code: int = ErrorCodes.INTERNAL_ERROR) -> None:
+        self._h2.reset_stream(asked.stream, code)
         self._flush()
 
     def _flush(self) -> None:

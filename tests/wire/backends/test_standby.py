@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from itertools import cycle
+from select import select
 from time import monotonic
 from typing import Any
 
@@ -329,13 +330,33 @@ def test_a_full_queue_sends_further_requests_to_the_pool(stack: ExitStack) -> No
         assert site.tiers.queued("app") <= 1
 
 
-def test_a_frozen_pool_is_left_under_the_automatic_limit(stack: ExitStack) -> None:
-    with site_with("failover") as site:
+@both_kinds
+@pytest.mark.parametrize("before_trial_s", [0, 60], ids=["limit", "trial"])
+def test_a_frozen_pool_is_left_under_the_automatic_limit(
+    stack: ExitStack, kind: str, before_trial_s: float
+) -> None:
+    with site_with(kind) as site:
         site.warm_up()
-        impose_limit(site.proxy, 1)
+        impose_limit(site.proxy, 1, before_trial_s=before_trial_s)
+        site.pool.answer(FROZEN)
+        held = [site.send(stack, path, "GET") for path in PAGES]
+        until(lambda: site.tiers.queued("app"), "a held request")
         site.freeze(stack)
 
         assert answer_of(site.send(stack, "/order")) == "200 standby"
+        assert "200 standby" in (answer_of(each) for each in select(held, [], [], DEADLINE_S)[0])
+
+
+@both_kinds
+def test_a_failing_pool_is_left_during_a_trial_of_the_automatic_limit(kind: str) -> None:
+    with site_with(kind) as site:
+        site.warm_up()
+        impose_limit(site.proxy, 1, before_trial_s=60)
+        site.pool.answer(503)
+
+        site.visit_until_left()
+
+        assert site.ask("/cart") == "200 standby"
 
 
 def test_a_pool_with_tls_is_left() -> None:
