@@ -182,8 +182,8 @@ def test_an_automatic_limit_has_the_figures_of_its_own_tier() -> None:
 
     texts = automatic_limits(figures)
 
-    assert texts["main"].endswith("0.0 are served and 0.0 fail")
-    assert texts["standby"].endswith("8.0 are served and 7.0 fail")
+    assert " 0.0 requests per second were served and 0.0 failed." in texts["main"]
+    assert " 8.0 requests per second were served and 7.0 failed." in texts["standby"]
 
 
 def test_failures_in_a_standby_are_reported_there() -> None:

@@ -37,7 +37,7 @@ CALLS = {
     "CANCELLED": (1, NO_BLAME),
     "UNKNOWN": (2, BACKEND),
     "INVALID_ARGUMENT": (3, WELL),
-    "DEADLINE_EXCEEDED": (4, NO_BLAME),
+    "DEADLINE_EXCEEDED": (4, BACKEND),  # Like a 504, it is excused at the deadline of its client.
     "NOT_FOUND": (5, WELL),
     "ALREADY_EXISTS": (6, WELL),
     "PERMISSION_DENIED": (7, WELL),

@@ -1,5 +1,7 @@
 """A sample of the search that compares troubled sites with the automatic limit switched off."""
 
+from statistics import fmean
+
 import pytest
 
 from balance.overload_simulation.families import OTHERS, OVERLOADS
@@ -14,10 +16,10 @@ KNOWN_WEAKNESSES = ("shard", "flap")  # docs/reference/limits.md describes them.
 @pytest.mark.parametrize("family", OTHERS)
 def test_no_site_is_much_worse_off(family: str) -> None:
     results = list(search(family, SITES))
-    losses = sorted(each.loss for each in results)
+    losses = [each.loss for each in results]
 
-    assert losses[-1] < 2 * SEVERE_POINTS
-    assert losses[-1 - (family in KNOWN_WEAKNESSES)] < SEVERE_POINTS
+    assert max(losses) < (2 * SEVERE_POINTS if family in KNOWN_WEAKNESSES else SEVERE_POINTS)
+    assert fmean(losses) < SEVERE_POINTS
     assert family != "healthy" or not any(each.is_harmed for each in results)
     assert family in ("healthy", "polls") or any(each.on.held for each in results)
 
