@@ -77,7 +77,7 @@ explore: $(VENV)/.installed-dev ## Search the consensus core exhaustively, with 
 mutants: $(VENV)/.installed-dev ## Check that the simulator detects bugs injected into the consensus core
 	PYTHONPATH=tests $(BIN)/python -m simulator.run_mutants
 
-mutation-tests: $(VENV)/.installed-dev ## Check that unit tests notice small changes to the code (AREA=access, attempts, balance, http, logins, registry, raft or a module's path; options: SURVIVORS=1, JOBS=2)
+mutation-tests: $(VENV)/.installed-dev ## Check that unit tests notice small changes to the code (AREA=access, attempts, balance, http, logins, overload, registry, raft or a module's path; options: SURVIVORS=1, JOBS=2)
 	PYTHONPATH=tools PYTHONHASHSEED=0 nice -n 15 $(BIN)/python -u -m mutation $(AREA) $(if $(SURVIVORS),--survivors) $(if $(JOBS),--jobs $(JOBS))
 
 soak-deep: $(VENV)/.installed-dev compiler-packages ## Run the simulator and the fuzzers for a long time (options: SECONDS=600 each, EXAMPLES=10000)
