@@ -2,7 +2,7 @@
 
 import pytest
 
-from lb.balance.overload.kinds import KINDS_MAX, RequestKinds
+from lb.balance.overload.kinds import HELD_ONCE_MAX, KINDS_MAX, RequestKinds
 from lb.http.request_kind import is_auxiliary_path, request_kind
 
 
@@ -163,19 +163,24 @@ def test_a_new_kind_begins_without_the_failures_of_others(traffic: Traffic) -> N
     assert not traffic.is_held()
 
 
-def test_new_kinds_are_held_if_rare_ones_fail_unless_they_look_like_assets(traffic: Traffic) -> None:
+def test_the_first_request_of_a_kind_is_held_if_rare_ones_fail_unless_it_is_for_an_asset(
+    traffic: Traffic,
+) -> None:
     traffic.fail_many_kinds()
 
-    assert traffic.is_held(b"new")
-    assert not traffic.is_held(b"new", looks_prompt=True)
-    assert not traffic.is_measured(b"new", looks_prompt=True)
-    traffic.is_limited = True
-    traffic.play("+", b"new")
-    traffic.arrive(0.1, 5, b"new")
-    assert traffic.is_held(b"new")
+    assert [traffic.is_held(b"new") for _ in range(3)] == [True, False, False]
+    assert not traffic.is_held(b"asset", looks_prompt=True)
+    assert not traffic.is_measured(b"asset", looks_prompt=True)
 
 
-@pytest.mark.parametrize(("seconds", "is_limited"), [(0.1, True), (0.1, False), (2, False)])
+def test_only_so_many_new_kinds_are_remembered(traffic: Traffic) -> None:
+    traffic.fail_many_kinds()
+    assert all(traffic.is_held(b"new %d" % number) for number in range(HELD_ONCE_MAX + 1))
+
+    assert (traffic.is_held(b"new 1"), traffic.is_held(b"new 0")) == (False, True)
+
+
+@pytest.mark.parametrize(("seconds", "is_limited"), [(0.1, True), (0.1, False), (2, False), (2, True)])
 def test_a_new_kind_that_works_is_not_held_for_the_failures_of_others(
     traffic: Traffic, seconds: float, is_limited: bool
 ) -> None:

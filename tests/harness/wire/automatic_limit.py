@@ -1,5 +1,6 @@
 """Imposes the automatic limit on a proxy, without the collapse that normally precedes it."""
 
+from itertools import product
 from math import inf
 from time import monotonic
 
@@ -8,6 +9,9 @@ from lb.balance.load_figures import WATCHED_UNTIL
 from lb.balance.overload.figures import BEFORE_TRIAL_S, GOVERNED_AT, GOVERNOR, PLACE_S, PLACES
 from lb.balance.overload.kinds import RequestKinds
 from lb.balance.record_table import RecordLease
+from lb.http.request_kind import request_kind
+
+FAILING = b"/ /page /other /slow /cached /report /hangs /queued /cart /news /user".split()
 
 
 def impose_limit(proxy: Proxy, places: float, place_s: float = inf, before_trial_s: float = 0.0) -> None:
@@ -27,9 +31,9 @@ def impose_limit(proxy: Proxy, places: float, place_s: float = inf, before_trial
 
 
 def collapse(kinds: RequestKinds) -> None:
-    """Let requests for many paths fail, so that the limit holds those for any new path."""
-    for number in range(8):
-        kinds.record(b"GET /failed-%d" % number, 0.0, 5.0, 5.0, is_served=False, is_limited=False)
+    """Let requests for the `FAILING` paths fail, so that the limit holds further ones."""
+    for method, path, _ in product((b"GET", b"POST", b"QUERY"), FAILING, range(3)):
+        kinds.record(request_kind(method, path), 0.0, 5.0, 5.0, is_served=False, is_limited=False)
 
 
 def await_queue(proxy: Proxy, length: int) -> None:
