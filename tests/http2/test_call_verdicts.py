@@ -11,6 +11,7 @@ import pytest
 from harness.wire.peers import AnyClient, ProtocolPair, ProxySetup, ReceivedRequest, reset_connection
 from harness.wire.proxy import until
 from lb.balance.canary_analysis import GROUPS
+from lb.balance.verdict import Verdict, fails_deploy
 from lb.ipc.snapshots.deploy_plans import DeployPlan
 
 GRPC = (b"content-type", b"application/grpc")
@@ -119,6 +120,18 @@ def test_a_stream_that_sends_messages_until_its_deadline_has_not_failed(ended_by
 
         assert call.failures() == (0, 0, 0)
         assert sum(call.setup.proxy.server.config.upstreams["app"].deploy.counts.requests) == 1
+
+
+def test_a_call_without_a_message_has_failed_if_its_client_gives_up_before_the_deadline() -> None:
+    with call_in_deploy(LONG, is_open=True) as call:
+        call.send_headers()
+        began = monotonic()
+        until(
+            lambda: fails_deploy(Verdict.ABANDONED, monotonic() - began), "the end of the client's patience"
+        )
+        reset_connection(call.client)
+
+        assert call.failures() == (1, 1, 1)
 
 
 def test_a_bidirectional_call_without_an_answer_has_failed_at_its_deadline() -> None:

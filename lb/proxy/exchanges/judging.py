@@ -144,12 +144,12 @@ class ClientWait:
     def vain_s(self) -> float:
         """The `waited_s` of a verdict on a request that ends now."""
         exchange = self._exchange
-        has_asked = exchange.request_complete or may_be_streaming_rpc(exchange.head.fields.forwarded)
-        if self._has_deadline and has_asked and not exchange.body_out:
+        if self._has_deadline and not exchange.body_out:
+            waited_s, lines = self._now - exchange.started, exchange.head.fields.forwarded
             # A gRPC call has no answer until its first message, but many servers send their headers at once.
-            waited_s = self._now - exchange.started
-            timeout_s = client_timeout(exchange.head.fields.forwarded)
-            if has_reached_deadline(waited_s, timeout_s):
+            if may_be_streaming_rpc(lines):
+                return waited_s
+            if exchange.request_complete and has_reached_deadline(waited_s, client_timeout(lines)):
                 return waited_s
         if self.is_abandoned:  # The backend may have stopped reading an upload.
             return max(self.backend_s, self.total_s)
