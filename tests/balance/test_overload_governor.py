@@ -415,15 +415,12 @@ def test_a_later_rise_gets_a_new_cut(script: Script) -> None:
     assert script.round(3) is Phase.CUT
 
 
-@pytest.mark.parametrize(("before_s", "ceiling_s"), [(2, 2.6), (7, 4)])
-def test_the_ceiling_follows_the_lower_latency_up_to_half_the_patience(
-    script: Script, before_s: float, ceiling_s: float
-) -> None:
+def test_a_stall_does_not_raise_the_ceiling(script: Script) -> None:
     script.hold()
-    script.round(before_s)
+    script.round(8, served=0.5)
 
-    assert script.round(7) is Phase.HOLD
-    assert script.governor.ceiling_s == about(ceiling_s)
+    assert script.round(8, served=0.5) is Phase.HOLD
+    assert script.governor.ceiling_s == about(1.5)
 
 
 @pytest.mark.parametrize(("rate", "latency_s", "seconds"), [(1, 0.2, 4.5), (20, 0.2, 1), (20, 0.9, 1.75)])

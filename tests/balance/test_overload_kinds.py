@@ -2,7 +2,7 @@
 
 import pytest
 
-from lb.balance.overload.kinds import HELD_ONCE_MAX, KINDS_MAX, RequestKinds
+from lb.balance.overload.kinds import KINDS_MAX, NEW_KINDS_MAX, RequestKinds
 from lb.http.request_kind import is_auxiliary_path, request_kind
 
 
@@ -63,10 +63,12 @@ class Traffic:
             self.play("-", b"%d" % number)
 
     def is_measured(self, name: bytes = b"a", *, looks_prompt: bool = False) -> bool:
-        return self.kinds.needs_place(name, is_limited=False, looks_prompt=looks_prompt)
+        return self.kinds.needs_place(name, is_limited=False, is_trial=False, looks_prompt=looks_prompt)
 
     def is_held(self, name: bytes = b"a", *, looks_prompt: bool = False) -> bool:
-        return self.kinds.needs_place(name, is_limited=True, looks_prompt=looks_prompt)
+        return self.kinds.needs_place(
+            name, is_limited=True, is_trial=self.is_trial, looks_prompt=looks_prompt
+        )
 
 
 @pytest.fixture
@@ -163,21 +165,47 @@ def test_a_new_kind_begins_without_the_failures_of_others(traffic: Traffic) -> N
     assert not traffic.is_held()
 
 
-def test_the_first_request_of_a_kind_is_held_if_rare_ones_fail_unless_it_is_for_an_asset(
-    traffic: Traffic,
-) -> None:
+def test_new_kinds_are_held_if_rare_ones_fail_unless_they_look_like_assets(traffic: Traffic) -> None:
     traffic.fail_many_kinds()
 
-    assert [traffic.is_held(b"new") for _ in range(3)] == [True, False, False]
+    assert all(traffic.is_held(b"new") for _ in range(9))
     assert not traffic.is_held(b"asset", looks_prompt=True)
     assert not traffic.is_measured(b"asset", looks_prompt=True)
 
 
-def test_only_so_many_new_kinds_are_remembered(traffic: Traffic) -> None:
-    traffic.fail_many_kinds()
-    assert all(traffic.is_held(b"new %d" % number) for number in range(HELD_ONCE_MAX + 1))
+def test_each_trial_holds_only_two_requests_of_a_new_kind(traffic: Traffic) -> None:
+    traffic.is_trial = True
+    for _ in range(2):
+        traffic.fail_many_kinds()
 
-    assert (traffic.is_held(b"new 1"), traffic.is_held(b"new 0")) == (False, True)
+        assert [traffic.is_held() for _ in range(4)] == [True, True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("is_trial", "requests", "seconds", "stays_held"),
+    [(True, 1, 2, True), (True, 2, 2, True), (False, 3, 2, True), (True, 3, 2, False), (True, 1, 0.1, False)],
+)
+def test_a_slow_success_of_a_held_request_proves_nothing(
+    traffic: Traffic, is_trial: bool, requests: int, seconds: float, stays_held: bool
+) -> None:
+    traffic.fail_many_kinds()
+    traffic.is_limited, traffic.is_trial = True, is_trial
+    for _ in range(requests):
+        traffic.is_held()
+    traffic.play("-", b"another")
+
+    traffic.end(seconds)
+
+    assert traffic.is_held() is stays_held
+
+
+@pytest.mark.parametrize(("others", "is_forgotten"), [(NEW_KINDS_MAX - 1, False), (NEW_KINDS_MAX, True)])
+def test_only_so_many_new_kinds_are_remembered(traffic: Traffic, others: int, is_forgotten: bool) -> None:
+    traffic.fail_many_kinds()
+    traffic.is_trial = True
+    assert all(traffic.is_held(name) for name in (b"a", b"a", *(b"new %d" % each for each in range(others))))
+
+    assert traffic.is_held() is is_forgotten
 
 
 @pytest.mark.parametrize(("seconds", "is_limited"), [(0.1, True), (0.1, False), (2, False), (2, True)])

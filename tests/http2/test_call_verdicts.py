@@ -122,16 +122,15 @@ def test_a_stream_that_sends_messages_until_its_deadline_has_not_failed(ended_by
         assert sum(call.setup.proxy.server.config.upstreams["app"].deploy.counts.requests) == 1
 
 
-def test_a_call_without_a_message_has_failed_if_its_client_gives_up_before_the_deadline() -> None:
-    with call_in_deploy(LONG, is_open=True) as call:
-        call.send_headers()
+def test_a_deploy_does_not_count_a_quiet_call_that_is_cancelled_before_its_deadline() -> None:
+    with call_in_deploy(LONG) as call:
         began = monotonic()
         until(
             lambda: fails_deploy(Verdict.ABANDONED, monotonic() - began), "the end of the client's patience"
         )
         reset_connection(call.client)
 
-        assert call.failures() == (1, 1, 1)
+        assert call.failures() == (1, 1, 0)
 
 
 def test_a_bidirectional_call_without_an_answer_has_failed_at_its_deadline() -> None:

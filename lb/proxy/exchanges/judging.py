@@ -144,12 +144,12 @@ class ClientWait:
     def vain_s(self) -> float:
         """The `waited_s` of a verdict on a request that ends now."""
         exchange = self._exchange
-        if self._has_deadline and not exchange.body_out:
-            waited_s, lines = self._now - exchange.started, exchange.head.fields.forwarded
+        has_asked = exchange.request_complete or may_be_streaming_rpc(exchange.head.fields.forwarded)
+        if self._has_deadline and has_asked and not exchange.body_out:
             # A gRPC call has no answer until its first message, but many servers send their headers at once.
-            if may_be_streaming_rpc(lines):
-                return waited_s
-            if exchange.request_complete and has_reached_deadline(waited_s, client_timeout(lines)):
+            waited_s = self._now - exchange.started
+            timeout_s = client_timeout(exchange.head.fields.forwarded)
+            if has_reached_deadline(waited_s, timeout_s):
                 return waited_s
         if self.is_abandoned:  # The backend may have stopped reading an upload.
             return max(self.backend_s, self.total_s)
@@ -194,4 +194,6 @@ class ClientWait:
             record_outcome(endpoint, Fault.SUCCESS, ABANDONED, now)
         if self.is_abandoned:
             exchange.worker.view[endpoint.errors["abandoned"]] += 1
-        attempts.report_to_deploy(verdict, self.vain_s, now)
+        # A quiet watch ends in this way too. As failures of the old version, those would hide real errors.
+        if verdict is not Verdict.ABANDONED or not is_long_poll(exchange.head):
+            attempts.report_to_deploy(verdict, self.vain_s, now)
