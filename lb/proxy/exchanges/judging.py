@@ -119,7 +119,7 @@ class ClientWait:
         self._attempts = attempts
         self._now = now
         self.backend_s = self.unanswered_s = 0.0
-        self._has_deadline = client_timeout(exchange.head.fields.forwarded) != NEVER
+        self._timeout_s = client_timeout(exchange.head.fields.forwarded)
         # While the client is paused, the response may be there already: we are not reading it.
         if attempts.endpoint is None or not exchange.awaiting_response or client.write_paused:
             return
@@ -127,7 +127,7 @@ class ClientWait:
         if not is_long_poll(exchange.head):
             self.backend_s = now - attempts.started if backend is None else backend.wait_time(now)
             self.unanswered_s = self.backend_s
-        elif backend is not None and self._has_deadline:
+        elif backend is not None and self._timeout_s != NEVER:
             self.unanswered_s = backend.wait_time(now)
 
     @property
@@ -145,11 +145,10 @@ class ClientWait:
         """The `waited_s` of a verdict on a request that ends now."""
         exchange = self._exchange
         has_asked = exchange.request_complete or may_be_streaming_rpc(exchange.head.fields.forwarded)
-        if self._has_deadline and has_asked and not exchange.body_out:
+        if self._timeout_s != NEVER and has_asked and not exchange.body_out:
             # A gRPC call has no answer until its first message, but many servers send their headers at once.
             waited_s = self._now - exchange.started
-            timeout_s = client_timeout(exchange.head.fields.forwarded)
-            if has_reached_deadline(waited_s, timeout_s):
+            if has_reached_deadline(waited_s, self._timeout_s):
                 return waited_s
         if self.is_abandoned:  # The backend may have stopped reading an upload.
             return max(self.backend_s, self.total_s)
@@ -157,7 +156,7 @@ class ClientWait:
 
     def verdict(self, outcome: str = CLIENT_CLOSED) -> Verdict:
         """Return the verdict on a request that ends now with this `outcome`, before its response has."""
-        return verdict_on(self._exchange.head, outcome, 0, self.vain_s)
+        return judge(outcome, 0, self.vain_s, self._timeout_s)
 
     @property
     def is_in_vain(self) -> bool:
