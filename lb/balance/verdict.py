@@ -1,5 +1,5 @@
 """
-Says what has become of a request or an attempt, and who counts that as a failure.
+Classifies the result of a request or an attempt, and decides where that counts as a failure.
 
 The metrics, the dashboard, a deploy's analysis and the automatic limit all count the result of `judge`, as
 `_FAILS_AFTER` weighs it. Whether a single backend gets the blame is another question, which
@@ -15,7 +15,7 @@ from lb.balance.retry import Failure
 
 
 class Verdict(Enum):
-    """What has become of a request."""
+    """How a request has ended."""
 
     SERVED = "served"
     REJECTED = "rejected"  # A 4xx status, which the request has earned.
@@ -24,7 +24,7 @@ class Verdict(Enum):
     BROKEN = "broken"  # The connection to the backend has failed, or its response.
     TIMED_OUT = "timed out"  # 504, or the end of a timeout or of the client's deadline.
     ABANDONED = "abandoned"  # The client has left while it was waiting for the response.
-    CANCELLED = "cancelled"  # It has ended for any other reason, which says nothing about the backends.
+    CANCELLED = "cancelled"  # The request has ended for a reason that is unrelated to the backends.
 
 
 class _Waits(NamedTuple):
@@ -66,8 +66,8 @@ def judge(outcome: str, status: int, waited_s: float = 0.0, timeout_s: float = i
     Args:
         outcome: As in the access log.
         status: That of the response or its gRPC equivalent, or 0 if there was none.
-        waited_s: How long the client has waited for an answer, or 0 if it was not waiting for one, as in an
-            upload, a long poll or an open stream.
+        waited_s: How long the client has waited for a response, or 0 if it was not waiting for one, as in
+            an upload, a long poll or an open stream.
         timeout_s: The timeout that the client has announced.
     """
     verdict = (
@@ -94,7 +94,7 @@ def _judge_interruption(outcome: str, status: int, waited_s: float) -> Verdict:
 
 
 def is_answer(verdict: Verdict) -> bool:
-    """Whether the client has got what a working backend would say."""
+    """Whether the client has received a response that a working backend would send."""
     return verdict is Verdict.SERVED or verdict is Verdict.REJECTED
 
 
@@ -104,10 +104,10 @@ def has_failed(verdict: Verdict, waited_s: float) -> bool:
 
 
 def fails_deploy(verdict: Verdict, waited_s: float) -> bool:
-    """Whether a deploy counts a failure of the version. It counts no other verdict but an answer."""
+    """Whether a deploy counts a failure of the version. `is_answer` decides what counts as a success."""
     return waited_s >= _FAILS_AFTER[verdict].deploy
 
 
 def suggests_backlog(verdict: Verdict, waited_s: float) -> bool:
-    """Whether the automatic limit counts a client that was not served. It also counts each answer."""
+    """Whether the automatic limit counts a failure. `is_answer` decides what counts as a success."""
     return waited_s >= _FAILS_AFTER[verdict].limit

@@ -11,9 +11,8 @@ from lb.balance.overload.history import History
 
 WELL: Final = 0.75  # An upstream is well while this part of its clients is served.
 LATE_S: Final = 1.0  # At a lower latency, too many requests are prompt for a backlog to be the cause.
-USUAL_REQUESTS: Final = (
-    64  # The usual rate of responses is the highest of so many while the upstream was well.
-)
+# The usual rate of responses is the highest rate over this many requests while the upstream was well.
+USUAL_REQUESTS: Final = 64
 USUAL_S: Final = 300.0  # It fades with this time constant.
 MISSING_MIN: Final = 4.0  # The responses must have fallen short of `WELL` times that rate by this number.
 NOBODY_REQUESTS: Final = 256  # Otherwise, none of the last so many clients must have been served.

@@ -142,11 +142,11 @@ class ClientWait:
 
     @property
     def vain_s(self) -> float:
-        """The `waited_s` of a verdict on a request that ends now."""
+        """How long the client has waited for a response if the request ends now, as `judge` needs it."""
         exchange = self._exchange
         has_asked = exchange.request_complete or may_be_streaming_rpc(exchange.head.fields.forwarded)
         if self._timeout_s != NEVER and has_asked and not exchange.body_out:
-            # A gRPC call has no answer until its first message, but many servers send their headers at once.
+            # Many gRPC servers send their headers at once, so the client waits until the first message.
             waited_s = self._now - exchange.started
             if has_reached_deadline(waited_s, self._timeout_s):
                 return waited_s
@@ -178,7 +178,7 @@ class ClientWait:
         """Count the client's departure against the backend if it came after a long wait."""
         exchange, attempts, waited_s, now = self._exchange, self._attempts, self.backend_s, self._now
         verdict = self.verdict()
-        # A deploy judges a whole version, so the wait for a place on it counts too.
+        # A deploy compares whole versions, so the wait for a place on one counts too.
         if fails_deploy(verdict, self.vain_s):
             attempts.report_unserved(attempts.queued)
         attempts.record_give_up(verdict, self.unanswered_s, now)
